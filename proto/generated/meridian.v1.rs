@@ -3071,6 +3071,34 @@ pub struct NodeStatus {
     /// that it does not hear.
     #[prost(uint64, optional, tag = "11")]
     pub round_trip_us: ::core::option::Option<u64>,
+    /// Left out for nodes that the answering node does not hear, and for releases before 0.6.
+    #[prost(message, optional, tag = "12")]
+    pub memory: ::core::option::Option<NodeMemory>,
+}
+/// What the memory of a node is used for.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct NodeMemory {
+    /// Rows with their indexes.
+    #[prost(uint64, tag = "1")]
+    pub rows_bytes: u64,
+    /// Replaced rows, for watches and reads of the past.
+    #[prost(uint64, tag = "2")]
+    pub history_bytes: u64,
+    /// Answers that are remembered for retries.
+    #[prost(uint64, tag = "3")]
+    pub sessions_bytes: u64,
+    /// Log entries that are in memory.
+    #[prost(uint64, tag = "4")]
+    pub log_bytes: u64,
+    /// The rest of the process. 0 if that cannot be measured.
+    #[prost(uint64, tag = "5")]
+    pub other_bytes: u64,
+    /// How much of the limit is used. The node is full when this reaches the limit.
+    #[prost(uint64, tag = "6")]
+    pub used_bytes: u64,
+    /// The setting `memory.bytes_max`. 0: no limit.
+    #[prost(uint64, tag = "7")]
+    pub limit_bytes: u64,
 }
 /// Changes which part a node takes in the cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

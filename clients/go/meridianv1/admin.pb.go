@@ -863,7 +863,9 @@ type NodeStatus struct {
 	Release string `protobuf:"bytes,10,opt,name=release,proto3" json:"release,omitempty"`
 	// Round trip from the answering node to this one, in microseconds. Left out for the answering node itself, and for nodes
 	// that it does not hear.
-	RoundTripUs   *uint64 `protobuf:"varint,11,opt,name=round_trip_us,json=roundTripUs,proto3,oneof" json:"round_trip_us,omitempty"`
+	RoundTripUs *uint64 `protobuf:"varint,11,opt,name=round_trip_us,json=roundTripUs,proto3,oneof" json:"round_trip_us,omitempty"`
+	// Left out for nodes that the answering node does not hear, and for releases before 0.6.
+	Memory        *NodeMemory `protobuf:"bytes,12,opt,name=memory,proto3" json:"memory,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -933,6 +935,113 @@ func (x *NodeStatus) GetRoundTripUs() uint64 {
 	return 0
 }
 
+func (x *NodeStatus) GetMemory() *NodeMemory {
+	if x != nil {
+		return x.Memory
+	}
+	return nil
+}
+
+// What the memory of a node is used for.
+type NodeMemory struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Rows with their indexes.
+	RowsBytes uint64 `protobuf:"varint,1,opt,name=rows_bytes,json=rowsBytes,proto3" json:"rows_bytes,omitempty"`
+	// Replaced rows, for watches and reads of the past.
+	HistoryBytes uint64 `protobuf:"varint,2,opt,name=history_bytes,json=historyBytes,proto3" json:"history_bytes,omitempty"`
+	// Answers that are remembered for retries.
+	SessionsBytes uint64 `protobuf:"varint,3,opt,name=sessions_bytes,json=sessionsBytes,proto3" json:"sessions_bytes,omitempty"`
+	// Log entries that are in memory.
+	LogBytes uint64 `protobuf:"varint,4,opt,name=log_bytes,json=logBytes,proto3" json:"log_bytes,omitempty"`
+	// The rest of the process. 0 if that cannot be measured.
+	OtherBytes uint64 `protobuf:"varint,5,opt,name=other_bytes,json=otherBytes,proto3" json:"other_bytes,omitempty"`
+	// How much of the limit is used. The node is full when this reaches the limit.
+	UsedBytes uint64 `protobuf:"varint,6,opt,name=used_bytes,json=usedBytes,proto3" json:"used_bytes,omitempty"`
+	// The setting `memory.bytes_max`. 0: no limit.
+	LimitBytes    uint64 `protobuf:"varint,7,opt,name=limit_bytes,json=limitBytes,proto3" json:"limit_bytes,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *NodeMemory) Reset() {
+	*x = NodeMemory{}
+	mi := &file_meridian_v1_admin_proto_msgTypes[12]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *NodeMemory) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*NodeMemory) ProtoMessage() {}
+
+func (x *NodeMemory) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_admin_proto_msgTypes[12]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use NodeMemory.ProtoReflect.Descriptor instead.
+func (*NodeMemory) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{12}
+}
+
+func (x *NodeMemory) GetRowsBytes() uint64 {
+	if x != nil {
+		return x.RowsBytes
+	}
+	return 0
+}
+
+func (x *NodeMemory) GetHistoryBytes() uint64 {
+	if x != nil {
+		return x.HistoryBytes
+	}
+	return 0
+}
+
+func (x *NodeMemory) GetSessionsBytes() uint64 {
+	if x != nil {
+		return x.SessionsBytes
+	}
+	return 0
+}
+
+func (x *NodeMemory) GetLogBytes() uint64 {
+	if x != nil {
+		return x.LogBytes
+	}
+	return 0
+}
+
+func (x *NodeMemory) GetOtherBytes() uint64 {
+	if x != nil {
+		return x.OtherBytes
+	}
+	return 0
+}
+
+func (x *NodeMemory) GetUsedBytes() uint64 {
+	if x != nil {
+		return x.UsedBytes
+	}
+	return 0
+}
+
+func (x *NodeMemory) GetLimitBytes() uint64 {
+	if x != nil {
+		return x.LimitBytes
+	}
+	return 0
+}
+
 // Changes which part a node takes in the cluster.
 type SetNodeStandingRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -949,7 +1058,7 @@ type SetNodeStandingRequest struct {
 
 func (x *SetNodeStandingRequest) Reset() {
 	*x = SetNodeStandingRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[12]
+	mi := &file_meridian_v1_admin_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -961,7 +1070,7 @@ func (x *SetNodeStandingRequest) String() string {
 func (*SetNodeStandingRequest) ProtoMessage() {}
 
 func (x *SetNodeStandingRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[12]
+	mi := &file_meridian_v1_admin_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -974,7 +1083,7 @@ func (x *SetNodeStandingRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetNodeStandingRequest.ProtoReflect.Descriptor instead.
 func (*SetNodeStandingRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{12}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *SetNodeStandingRequest) GetNode() uint64 {
@@ -1023,7 +1132,7 @@ type SetNodeStandingReply struct {
 
 func (x *SetNodeStandingReply) Reset() {
 	*x = SetNodeStandingReply{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[13]
+	mi := &file_meridian_v1_admin_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1035,7 +1144,7 @@ func (x *SetNodeStandingReply) String() string {
 func (*SetNodeStandingReply) ProtoMessage() {}
 
 func (x *SetNodeStandingReply) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[13]
+	mi := &file_meridian_v1_admin_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1048,7 +1157,7 @@ func (x *SetNodeStandingReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetNodeStandingReply.ProtoReflect.Descriptor instead.
 func (*SetNodeStandingReply) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{13}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *SetNodeStandingReply) GetStanding() NodeStanding {
@@ -1113,7 +1222,7 @@ type ReplaceNodeRequest struct {
 
 func (x *ReplaceNodeRequest) Reset() {
 	*x = ReplaceNodeRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[14]
+	mi := &file_meridian_v1_admin_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1125,7 +1234,7 @@ func (x *ReplaceNodeRequest) String() string {
 func (*ReplaceNodeRequest) ProtoMessage() {}
 
 func (x *ReplaceNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[14]
+	mi := &file_meridian_v1_admin_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1138,7 +1247,7 @@ func (x *ReplaceNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplaceNodeRequest.ProtoReflect.Descriptor instead.
 func (*ReplaceNodeRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{14}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *ReplaceNodeRequest) GetNode() uint64 {
@@ -1177,7 +1286,7 @@ type ReplaceNodeReply struct {
 
 func (x *ReplaceNodeReply) Reset() {
 	*x = ReplaceNodeReply{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[15]
+	mi := &file_meridian_v1_admin_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1189,7 +1298,7 @@ func (x *ReplaceNodeReply) String() string {
 func (*ReplaceNodeReply) ProtoMessage() {}
 
 func (x *ReplaceNodeReply) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[15]
+	mi := &file_meridian_v1_admin_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1202,7 +1311,7 @@ func (x *ReplaceNodeReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplaceNodeReply.ProtoReflect.Descriptor instead.
 func (*ReplaceNodeReply) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{15}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *ReplaceNodeReply) GetStanding() NodeStanding {
@@ -1260,7 +1369,7 @@ type NodeBlocker struct {
 
 func (x *NodeBlocker) Reset() {
 	*x = NodeBlocker{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[16]
+	mi := &file_meridian_v1_admin_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1272,7 +1381,7 @@ func (x *NodeBlocker) String() string {
 func (*NodeBlocker) ProtoMessage() {}
 
 func (x *NodeBlocker) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[16]
+	mi := &file_meridian_v1_admin_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1285,7 +1394,7 @@ func (x *NodeBlocker) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeBlocker.ProtoReflect.Descriptor instead.
 func (*NodeBlocker) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{16}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *NodeBlocker) GetPartition() uint64 {
@@ -1330,7 +1439,7 @@ type CreateKeyspaceRequest struct {
 
 func (x *CreateKeyspaceRequest) Reset() {
 	*x = CreateKeyspaceRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[17]
+	mi := &file_meridian_v1_admin_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1342,7 +1451,7 @@ func (x *CreateKeyspaceRequest) String() string {
 func (*CreateKeyspaceRequest) ProtoMessage() {}
 
 func (x *CreateKeyspaceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[17]
+	mi := &file_meridian_v1_admin_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1355,7 +1464,7 @@ func (x *CreateKeyspaceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateKeyspaceRequest.ProtoReflect.Descriptor instead.
 func (*CreateKeyspaceRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{17}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *CreateKeyspaceRequest) GetName() string {
@@ -1429,7 +1538,7 @@ type CreateKeyspaceReply struct {
 
 func (x *CreateKeyspaceReply) Reset() {
 	*x = CreateKeyspaceReply{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[18]
+	mi := &file_meridian_v1_admin_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1441,7 +1550,7 @@ func (x *CreateKeyspaceReply) String() string {
 func (*CreateKeyspaceReply) ProtoMessage() {}
 
 func (x *CreateKeyspaceReply) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[18]
+	mi := &file_meridian_v1_admin_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1454,7 +1563,7 @@ func (x *CreateKeyspaceReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateKeyspaceReply.ProtoReflect.Descriptor instead.
 func (*CreateKeyspaceReply) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{18}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *CreateKeyspaceReply) GetKeyspace() *Keyspace {
@@ -1496,7 +1605,7 @@ type SplitPartitionRequest struct {
 
 func (x *SplitPartitionRequest) Reset() {
 	*x = SplitPartitionRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[19]
+	mi := &file_meridian_v1_admin_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1508,7 +1617,7 @@ func (x *SplitPartitionRequest) String() string {
 func (*SplitPartitionRequest) ProtoMessage() {}
 
 func (x *SplitPartitionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[19]
+	mi := &file_meridian_v1_admin_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1521,7 +1630,7 @@ func (x *SplitPartitionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SplitPartitionRequest.ProtoReflect.Descriptor instead.
 func (*SplitPartitionRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{19}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *SplitPartitionRequest) GetKeyspace() string {
@@ -1558,7 +1667,7 @@ type SplitPartitionReply struct {
 
 func (x *SplitPartitionReply) Reset() {
 	*x = SplitPartitionReply{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[20]
+	mi := &file_meridian_v1_admin_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1570,7 +1679,7 @@ func (x *SplitPartitionReply) String() string {
 func (*SplitPartitionReply) ProtoMessage() {}
 
 func (x *SplitPartitionReply) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[20]
+	mi := &file_meridian_v1_admin_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1583,7 +1692,7 @@ func (x *SplitPartitionReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SplitPartitionReply.ProtoReflect.Descriptor instead.
 func (*SplitPartitionReply) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{20}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *SplitPartitionReply) GetPartition() uint64 {
@@ -1614,7 +1723,7 @@ type MergePartitionRequest struct {
 
 func (x *MergePartitionRequest) Reset() {
 	*x = MergePartitionRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[21]
+	mi := &file_meridian_v1_admin_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1626,7 +1735,7 @@ func (x *MergePartitionRequest) String() string {
 func (*MergePartitionRequest) ProtoMessage() {}
 
 func (x *MergePartitionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[21]
+	mi := &file_meridian_v1_admin_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1639,7 +1748,7 @@ func (x *MergePartitionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MergePartitionRequest.ProtoReflect.Descriptor instead.
 func (*MergePartitionRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{21}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *MergePartitionRequest) GetPartition() uint64 {
@@ -1669,7 +1778,7 @@ type MergePartitionReply struct {
 
 func (x *MergePartitionReply) Reset() {
 	*x = MergePartitionReply{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[22]
+	mi := &file_meridian_v1_admin_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1681,7 +1790,7 @@ func (x *MergePartitionReply) String() string {
 func (*MergePartitionReply) ProtoMessage() {}
 
 func (x *MergePartitionReply) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[22]
+	mi := &file_meridian_v1_admin_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1694,7 +1803,7 @@ func (x *MergePartitionReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MergePartitionReply.ProtoReflect.Descriptor instead.
 func (*MergePartitionReply) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{22}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *MergePartitionReply) GetPartition() uint64 {
@@ -1727,7 +1836,7 @@ type RecoverPartitionRequest struct {
 
 func (x *RecoverPartitionRequest) Reset() {
 	*x = RecoverPartitionRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[23]
+	mi := &file_meridian_v1_admin_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1739,7 +1848,7 @@ func (x *RecoverPartitionRequest) String() string {
 func (*RecoverPartitionRequest) ProtoMessage() {}
 
 func (x *RecoverPartitionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[23]
+	mi := &file_meridian_v1_admin_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1752,7 +1861,7 @@ func (x *RecoverPartitionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecoverPartitionRequest.ProtoReflect.Descriptor instead.
 func (*RecoverPartitionRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{23}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *RecoverPartitionRequest) GetPartition() uint64 {
@@ -1795,7 +1904,7 @@ type RecoverPartitionReply struct {
 
 func (x *RecoverPartitionReply) Reset() {
 	*x = RecoverPartitionReply{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[24]
+	mi := &file_meridian_v1_admin_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1807,7 +1916,7 @@ func (x *RecoverPartitionReply) String() string {
 func (*RecoverPartitionReply) ProtoMessage() {}
 
 func (x *RecoverPartitionReply) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[24]
+	mi := &file_meridian_v1_admin_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1820,7 +1929,7 @@ func (x *RecoverPartitionReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecoverPartitionReply.ProtoReflect.Descriptor instead.
 func (*RecoverPartitionReply) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{24}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *RecoverPartitionReply) GetRecovered() bool {
@@ -1882,7 +1991,7 @@ type SurveyedReplica struct {
 
 func (x *SurveyedReplica) Reset() {
 	*x = SurveyedReplica{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[25]
+	mi := &file_meridian_v1_admin_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1894,7 +2003,7 @@ func (x *SurveyedReplica) String() string {
 func (*SurveyedReplica) ProtoMessage() {}
 
 func (x *SurveyedReplica) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[25]
+	mi := &file_meridian_v1_admin_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1907,7 +2016,7 @@ func (x *SurveyedReplica) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SurveyedReplica.ProtoReflect.Descriptor instead.
 func (*SurveyedReplica) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{25}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *SurveyedReplica) GetReplica() uint64 {
@@ -1968,7 +2077,7 @@ type ListKeyspacesRequest struct {
 
 func (x *ListKeyspacesRequest) Reset() {
 	*x = ListKeyspacesRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[26]
+	mi := &file_meridian_v1_admin_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1980,7 +2089,7 @@ func (x *ListKeyspacesRequest) String() string {
 func (*ListKeyspacesRequest) ProtoMessage() {}
 
 func (x *ListKeyspacesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[26]
+	mi := &file_meridian_v1_admin_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1993,7 +2102,7 @@ func (x *ListKeyspacesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListKeyspacesRequest.ProtoReflect.Descriptor instead.
 func (*ListKeyspacesRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{26}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{27}
 }
 
 // The keyspaces.
@@ -2011,7 +2120,7 @@ type ListKeyspacesReply struct {
 
 func (x *ListKeyspacesReply) Reset() {
 	*x = ListKeyspacesReply{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[27]
+	mi := &file_meridian_v1_admin_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2023,7 +2132,7 @@ func (x *ListKeyspacesReply) String() string {
 func (*ListKeyspacesReply) ProtoMessage() {}
 
 func (x *ListKeyspacesReply) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[27]
+	mi := &file_meridian_v1_admin_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2036,7 +2145,7 @@ func (x *ListKeyspacesReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListKeyspacesReply.ProtoReflect.Descriptor instead.
 func (*ListKeyspacesReply) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{27}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *ListKeyspacesReply) GetKeyspaces() []*Keyspace {
@@ -2073,7 +2182,7 @@ type DroppedKeyspace struct {
 
 func (x *DroppedKeyspace) Reset() {
 	*x = DroppedKeyspace{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[28]
+	mi := &file_meridian_v1_admin_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2085,7 +2194,7 @@ func (x *DroppedKeyspace) String() string {
 func (*DroppedKeyspace) ProtoMessage() {}
 
 func (x *DroppedKeyspace) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[28]
+	mi := &file_meridian_v1_admin_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2098,7 +2207,7 @@ func (x *DroppedKeyspace) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DroppedKeyspace.ProtoReflect.Descriptor instead.
 func (*DroppedKeyspace) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{28}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *DroppedKeyspace) GetKeyspace() *Keyspace {
@@ -2126,7 +2235,7 @@ type GetKeyspaceRequest struct {
 
 func (x *GetKeyspaceRequest) Reset() {
 	*x = GetKeyspaceRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[29]
+	mi := &file_meridian_v1_admin_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2138,7 +2247,7 @@ func (x *GetKeyspaceRequest) String() string {
 func (*GetKeyspaceRequest) ProtoMessage() {}
 
 func (x *GetKeyspaceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[29]
+	mi := &file_meridian_v1_admin_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2151,7 +2260,7 @@ func (x *GetKeyspaceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetKeyspaceRequest.ProtoReflect.Descriptor instead.
 func (*GetKeyspaceRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{29}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *GetKeyspaceRequest) GetName() string {
@@ -2183,7 +2292,7 @@ type GetKeyspaceReply struct {
 
 func (x *GetKeyspaceReply) Reset() {
 	*x = GetKeyspaceReply{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[30]
+	mi := &file_meridian_v1_admin_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2195,7 +2304,7 @@ func (x *GetKeyspaceReply) String() string {
 func (*GetKeyspaceReply) ProtoMessage() {}
 
 func (x *GetKeyspaceReply) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[30]
+	mi := &file_meridian_v1_admin_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2208,7 +2317,7 @@ func (x *GetKeyspaceReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetKeyspaceReply.ProtoReflect.Descriptor instead.
 func (*GetKeyspaceReply) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{30}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *GetKeyspaceReply) GetKeyspace() *Keyspace {
@@ -2268,7 +2377,7 @@ type PartitionStatus struct {
 
 func (x *PartitionStatus) Reset() {
 	*x = PartitionStatus{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[31]
+	mi := &file_meridian_v1_admin_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2280,7 +2389,7 @@ func (x *PartitionStatus) String() string {
 func (*PartitionStatus) ProtoMessage() {}
 
 func (x *PartitionStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[31]
+	mi := &file_meridian_v1_admin_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2293,7 +2402,7 @@ func (x *PartitionStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PartitionStatus.ProtoReflect.Descriptor instead.
 func (*PartitionStatus) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{31}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *PartitionStatus) GetPartition() uint64 {
@@ -2341,7 +2450,7 @@ type PartitionLoad struct {
 
 func (x *PartitionLoad) Reset() {
 	*x = PartitionLoad{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[32]
+	mi := &file_meridian_v1_admin_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2353,7 +2462,7 @@ func (x *PartitionLoad) String() string {
 func (*PartitionLoad) ProtoMessage() {}
 
 func (x *PartitionLoad) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[32]
+	mi := &file_meridian_v1_admin_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2366,7 +2475,7 @@ func (x *PartitionLoad) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PartitionLoad.ProtoReflect.Descriptor instead.
 func (*PartitionLoad) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{32}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *PartitionLoad) GetBytes() uint64 {
@@ -2429,7 +2538,7 @@ type ExplainPartitionRequest struct {
 
 func (x *ExplainPartitionRequest) Reset() {
 	*x = ExplainPartitionRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[33]
+	mi := &file_meridian_v1_admin_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2441,7 +2550,7 @@ func (x *ExplainPartitionRequest) String() string {
 func (*ExplainPartitionRequest) ProtoMessage() {}
 
 func (x *ExplainPartitionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[33]
+	mi := &file_meridian_v1_admin_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2454,7 +2563,7 @@ func (x *ExplainPartitionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainPartitionRequest.ProtoReflect.Descriptor instead.
 func (*ExplainPartitionRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{33}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *ExplainPartitionRequest) GetPartition() uint64 {
@@ -2485,7 +2594,7 @@ type ExplainPartitionReply struct {
 
 func (x *ExplainPartitionReply) Reset() {
 	*x = ExplainPartitionReply{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[34]
+	mi := &file_meridian_v1_admin_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2497,7 +2606,7 @@ func (x *ExplainPartitionReply) String() string {
 func (*ExplainPartitionReply) ProtoMessage() {}
 
 func (x *ExplainPartitionReply) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[34]
+	mi := &file_meridian_v1_admin_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2510,7 +2619,7 @@ func (x *ExplainPartitionReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainPartitionReply.ProtoReflect.Descriptor instead.
 func (*ExplainPartitionReply) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{34}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *ExplainPartitionReply) GetPartition() *Partition {
@@ -2574,7 +2683,7 @@ type Decision struct {
 
 func (x *Decision) Reset() {
 	*x = Decision{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[35]
+	mi := &file_meridian_v1_admin_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2586,7 +2695,7 @@ func (x *Decision) String() string {
 func (*Decision) ProtoMessage() {}
 
 func (x *Decision) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[35]
+	mi := &file_meridian_v1_admin_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2599,7 +2708,7 @@ func (x *Decision) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Decision.ProtoReflect.Descriptor instead.
 func (*Decision) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{35}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *Decision) GetUnixMs() uint64 {
@@ -2648,7 +2757,7 @@ type DiagnoseRequest struct {
 
 func (x *DiagnoseRequest) Reset() {
 	*x = DiagnoseRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[36]
+	mi := &file_meridian_v1_admin_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2660,7 +2769,7 @@ func (x *DiagnoseRequest) String() string {
 func (*DiagnoseRequest) ProtoMessage() {}
 
 func (x *DiagnoseRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[36]
+	mi := &file_meridian_v1_admin_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2673,7 +2782,7 @@ func (x *DiagnoseRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiagnoseRequest.ProtoReflect.Descriptor instead.
 func (*DiagnoseRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{36}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *DiagnoseRequest) GetIfLost() []uint64 {
@@ -2717,7 +2826,7 @@ type DiagnoseReply struct {
 
 func (x *DiagnoseReply) Reset() {
 	*x = DiagnoseReply{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[37]
+	mi := &file_meridian_v1_admin_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2729,7 +2838,7 @@ func (x *DiagnoseReply) String() string {
 func (*DiagnoseReply) ProtoMessage() {}
 
 func (x *DiagnoseReply) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[37]
+	mi := &file_meridian_v1_admin_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2742,7 +2851,7 @@ func (x *DiagnoseReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiagnoseReply.ProtoReflect.Descriptor instead.
 func (*DiagnoseReply) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{37}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *DiagnoseReply) GetProblems() []string {
@@ -2848,7 +2957,7 @@ type Finding struct {
 
 func (x *Finding) Reset() {
 	*x = Finding{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[38]
+	mi := &file_meridian_v1_admin_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2860,7 +2969,7 @@ func (x *Finding) String() string {
 func (*Finding) ProtoMessage() {}
 
 func (x *Finding) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[38]
+	mi := &file_meridian_v1_admin_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2873,7 +2982,7 @@ func (x *Finding) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Finding.ProtoReflect.Descriptor instead.
 func (*Finding) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{38}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *Finding) GetKind() string {
@@ -2924,7 +3033,7 @@ type DropKeyspaceRequest struct {
 
 func (x *DropKeyspaceRequest) Reset() {
 	*x = DropKeyspaceRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[39]
+	mi := &file_meridian_v1_admin_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2936,7 +3045,7 @@ func (x *DropKeyspaceRequest) String() string {
 func (*DropKeyspaceRequest) ProtoMessage() {}
 
 func (x *DropKeyspaceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[39]
+	mi := &file_meridian_v1_admin_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2949,7 +3058,7 @@ func (x *DropKeyspaceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DropKeyspaceRequest.ProtoReflect.Descriptor instead.
 func (*DropKeyspaceRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{39}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *DropKeyspaceRequest) GetName() string {
@@ -2979,7 +3088,7 @@ type DropKeyspaceReply struct {
 
 func (x *DropKeyspaceReply) Reset() {
 	*x = DropKeyspaceReply{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[40]
+	mi := &file_meridian_v1_admin_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2991,7 +3100,7 @@ func (x *DropKeyspaceReply) String() string {
 func (*DropKeyspaceReply) ProtoMessage() {}
 
 func (x *DropKeyspaceReply) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[40]
+	mi := &file_meridian_v1_admin_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3004,7 +3113,7 @@ func (x *DropKeyspaceReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DropKeyspaceReply.ProtoReflect.Descriptor instead.
 func (*DropKeyspaceReply) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{40}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *DropKeyspaceReply) GetDropped() bool {
@@ -3032,7 +3141,7 @@ type PurgeKeyspaceRequest struct {
 
 func (x *PurgeKeyspaceRequest) Reset() {
 	*x = PurgeKeyspaceRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[41]
+	mi := &file_meridian_v1_admin_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3044,7 +3153,7 @@ func (x *PurgeKeyspaceRequest) String() string {
 func (*PurgeKeyspaceRequest) ProtoMessage() {}
 
 func (x *PurgeKeyspaceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[41]
+	mi := &file_meridian_v1_admin_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3057,7 +3166,7 @@ func (x *PurgeKeyspaceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PurgeKeyspaceRequest.ProtoReflect.Descriptor instead.
 func (*PurgeKeyspaceRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{41}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *PurgeKeyspaceRequest) GetName() string {
@@ -3078,7 +3187,7 @@ type PurgeKeyspaceReply struct {
 
 func (x *PurgeKeyspaceReply) Reset() {
 	*x = PurgeKeyspaceReply{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[42]
+	mi := &file_meridian_v1_admin_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3090,7 +3199,7 @@ func (x *PurgeKeyspaceReply) String() string {
 func (*PurgeKeyspaceReply) ProtoMessage() {}
 
 func (x *PurgeKeyspaceReply) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[42]
+	mi := &file_meridian_v1_admin_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3103,7 +3212,7 @@ func (x *PurgeKeyspaceReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PurgeKeyspaceReply.ProtoReflect.Descriptor instead.
 func (*PurgeKeyspaceReply) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{42}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *PurgeKeyspaceReply) GetPurged() uint32 {
@@ -3126,7 +3235,7 @@ type RestoreKeyspaceRequest struct {
 
 func (x *RestoreKeyspaceRequest) Reset() {
 	*x = RestoreKeyspaceRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[43]
+	mi := &file_meridian_v1_admin_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3138,7 +3247,7 @@ func (x *RestoreKeyspaceRequest) String() string {
 func (*RestoreKeyspaceRequest) ProtoMessage() {}
 
 func (x *RestoreKeyspaceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[43]
+	mi := &file_meridian_v1_admin_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3151,7 +3260,7 @@ func (x *RestoreKeyspaceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestoreKeyspaceRequest.ProtoReflect.Descriptor instead.
 func (*RestoreKeyspaceRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{43}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *RestoreKeyspaceRequest) GetName() string {
@@ -3179,7 +3288,7 @@ type RestoreKeyspaceReply struct {
 
 func (x *RestoreKeyspaceReply) Reset() {
 	*x = RestoreKeyspaceReply{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[44]
+	mi := &file_meridian_v1_admin_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3191,7 +3300,7 @@ func (x *RestoreKeyspaceReply) String() string {
 func (*RestoreKeyspaceReply) ProtoMessage() {}
 
 func (x *RestoreKeyspaceReply) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[44]
+	mi := &file_meridian_v1_admin_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3204,7 +3313,7 @@ func (x *RestoreKeyspaceReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestoreKeyspaceReply.ProtoReflect.Descriptor instead.
 func (*RestoreKeyspaceReply) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{44}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *RestoreKeyspaceReply) GetKeyspace() *Keyspace {
@@ -3233,7 +3342,7 @@ type User struct {
 
 func (x *User) Reset() {
 	*x = User{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[45]
+	mi := &file_meridian_v1_admin_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3245,7 +3354,7 @@ func (x *User) String() string {
 func (*User) ProtoMessage() {}
 
 func (x *User) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[45]
+	mi := &file_meridian_v1_admin_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3258,7 +3367,7 @@ func (x *User) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use User.ProtoReflect.Descriptor instead.
 func (*User) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{45}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *User) GetName() string {
@@ -3304,7 +3413,7 @@ type Grant struct {
 
 func (x *Grant) Reset() {
 	*x = Grant{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[46]
+	mi := &file_meridian_v1_admin_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3316,7 +3425,7 @@ func (x *Grant) String() string {
 func (*Grant) ProtoMessage() {}
 
 func (x *Grant) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[46]
+	mi := &file_meridian_v1_admin_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3329,7 +3438,7 @@ func (x *Grant) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Grant.ProtoReflect.Descriptor instead.
 func (*Grant) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{46}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *Grant) GetRight() Right {
@@ -3368,7 +3477,7 @@ type UserToken struct {
 
 func (x *UserToken) Reset() {
 	*x = UserToken{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[47]
+	mi := &file_meridian_v1_admin_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3380,7 +3489,7 @@ func (x *UserToken) String() string {
 func (*UserToken) ProtoMessage() {}
 
 func (x *UserToken) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[47]
+	mi := &file_meridian_v1_admin_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3393,7 +3502,7 @@ func (x *UserToken) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UserToken.ProtoReflect.Descriptor instead.
 func (*UserToken) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{47}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *UserToken) GetId() string {
@@ -3426,7 +3535,7 @@ type ListUsersRequest struct {
 
 func (x *ListUsersRequest) Reset() {
 	*x = ListUsersRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[48]
+	mi := &file_meridian_v1_admin_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3438,7 +3547,7 @@ func (x *ListUsersRequest) String() string {
 func (*ListUsersRequest) ProtoMessage() {}
 
 func (x *ListUsersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[48]
+	mi := &file_meridian_v1_admin_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3451,7 +3560,7 @@ func (x *ListUsersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListUsersRequest.ProtoReflect.Descriptor instead.
 func (*ListUsersRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{48}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{49}
 }
 
 // The users.
@@ -3469,7 +3578,7 @@ type ListUsersReply struct {
 
 func (x *ListUsersReply) Reset() {
 	*x = ListUsersReply{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[49]
+	mi := &file_meridian_v1_admin_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3481,7 +3590,7 @@ func (x *ListUsersReply) String() string {
 func (*ListUsersReply) ProtoMessage() {}
 
 func (x *ListUsersReply) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[49]
+	mi := &file_meridian_v1_admin_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3494,7 +3603,7 @@ func (x *ListUsersReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListUsersReply.ProtoReflect.Descriptor instead.
 func (*ListUsersReply) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{49}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *ListUsersReply) GetUsers() []*User {
@@ -3536,7 +3645,7 @@ type SetUserRequest struct {
 
 func (x *SetUserRequest) Reset() {
 	*x = SetUserRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[50]
+	mi := &file_meridian_v1_admin_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3548,7 +3657,7 @@ func (x *SetUserRequest) String() string {
 func (*SetUserRequest) ProtoMessage() {}
 
 func (x *SetUserRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[50]
+	mi := &file_meridian_v1_admin_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3561,7 +3670,7 @@ func (x *SetUserRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetUserRequest.ProtoReflect.Descriptor instead.
 func (*SetUserRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{50}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *SetUserRequest) GetName() string {
@@ -3605,7 +3714,7 @@ type SetUserReply struct {
 
 func (x *SetUserReply) Reset() {
 	*x = SetUserReply{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[51]
+	mi := &file_meridian_v1_admin_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3617,7 +3726,7 @@ func (x *SetUserReply) String() string {
 func (*SetUserReply) ProtoMessage() {}
 
 func (x *SetUserReply) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[51]
+	mi := &file_meridian_v1_admin_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3630,7 +3739,7 @@ func (x *SetUserReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetUserReply.ProtoReflect.Descriptor instead.
 func (*SetUserReply) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{51}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *SetUserReply) GetChanged() bool {
@@ -3660,7 +3769,7 @@ type AlterKeyspaceRequest struct {
 
 func (x *AlterKeyspaceRequest) Reset() {
 	*x = AlterKeyspaceRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[52]
+	mi := &file_meridian_v1_admin_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3672,7 +3781,7 @@ func (x *AlterKeyspaceRequest) String() string {
 func (*AlterKeyspaceRequest) ProtoMessage() {}
 
 func (x *AlterKeyspaceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[52]
+	mi := &file_meridian_v1_admin_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3685,7 +3794,7 @@ func (x *AlterKeyspaceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AlterKeyspaceRequest.ProtoReflect.Descriptor instead.
 func (*AlterKeyspaceRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{52}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *AlterKeyspaceRequest) GetName() string {
@@ -3713,7 +3822,7 @@ type AlterKeyspaceReply struct {
 
 func (x *AlterKeyspaceReply) Reset() {
 	*x = AlterKeyspaceReply{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[53]
+	mi := &file_meridian_v1_admin_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3725,7 +3834,7 @@ func (x *AlterKeyspaceReply) String() string {
 func (*AlterKeyspaceReply) ProtoMessage() {}
 
 func (x *AlterKeyspaceReply) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[53]
+	mi := &file_meridian_v1_admin_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3738,7 +3847,7 @@ func (x *AlterKeyspaceReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AlterKeyspaceReply.ProtoReflect.Descriptor instead.
 func (*AlterKeyspaceReply) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{53}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *AlterKeyspaceReply) GetKeyspace() *Keyspace {
@@ -3762,7 +3871,7 @@ type SetReplicasRequest struct {
 
 func (x *SetReplicasRequest) Reset() {
 	*x = SetReplicasRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[54]
+	mi := &file_meridian_v1_admin_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3774,7 +3883,7 @@ func (x *SetReplicasRequest) String() string {
 func (*SetReplicasRequest) ProtoMessage() {}
 
 func (x *SetReplicasRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[54]
+	mi := &file_meridian_v1_admin_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3787,7 +3896,7 @@ func (x *SetReplicasRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetReplicasRequest.ProtoReflect.Descriptor instead.
 func (*SetReplicasRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{54}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *SetReplicasRequest) GetName() string {
@@ -3818,7 +3927,7 @@ type SetLeaderZonesRequest struct {
 
 func (x *SetLeaderZonesRequest) Reset() {
 	*x = SetLeaderZonesRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[55]
+	mi := &file_meridian_v1_admin_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3830,7 +3939,7 @@ func (x *SetLeaderZonesRequest) String() string {
 func (*SetLeaderZonesRequest) ProtoMessage() {}
 
 func (x *SetLeaderZonesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[55]
+	mi := &file_meridian_v1_admin_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3843,7 +3952,7 @@ func (x *SetLeaderZonesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetLeaderZonesRequest.ProtoReflect.Descriptor instead.
 func (*SetLeaderZonesRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{55}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *SetLeaderZonesRequest) GetName() string {
@@ -3873,7 +3982,7 @@ type SetLeaderZonesReply struct {
 
 func (x *SetLeaderZonesReply) Reset() {
 	*x = SetLeaderZonesReply{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[56]
+	mi := &file_meridian_v1_admin_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3885,7 +3994,7 @@ func (x *SetLeaderZonesReply) String() string {
 func (*SetLeaderZonesReply) ProtoMessage() {}
 
 func (x *SetLeaderZonesReply) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[56]
+	mi := &file_meridian_v1_admin_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3898,7 +4007,7 @@ func (x *SetLeaderZonesReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetLeaderZonesReply.ProtoReflect.Descriptor instead.
 func (*SetLeaderZonesReply) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{56}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *SetLeaderZonesReply) GetKeyspace() *Keyspace {
@@ -3928,7 +4037,7 @@ type SetReplicasReply struct {
 
 func (x *SetReplicasReply) Reset() {
 	*x = SetReplicasReply{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[57]
+	mi := &file_meridian_v1_admin_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3940,7 +4049,7 @@ func (x *SetReplicasReply) String() string {
 func (*SetReplicasReply) ProtoMessage() {}
 
 func (x *SetReplicasReply) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[57]
+	mi := &file_meridian_v1_admin_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3953,7 +4062,7 @@ func (x *SetReplicasReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetReplicasReply.ProtoReflect.Descriptor instead.
 func (*SetReplicasReply) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{57}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *SetReplicasReply) GetKeyspace() *Keyspace {
@@ -3989,7 +4098,7 @@ type SetQuotaRequest struct {
 
 func (x *SetQuotaRequest) Reset() {
 	*x = SetQuotaRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[58]
+	mi := &file_meridian_v1_admin_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4001,7 +4110,7 @@ func (x *SetQuotaRequest) String() string {
 func (*SetQuotaRequest) ProtoMessage() {}
 
 func (x *SetQuotaRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[58]
+	mi := &file_meridian_v1_admin_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4014,7 +4123,7 @@ func (x *SetQuotaRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetQuotaRequest.ProtoReflect.Descriptor instead.
 func (*SetQuotaRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{58}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *SetQuotaRequest) GetKeyspace() string {
@@ -4063,7 +4172,7 @@ type SetQuotaReply struct {
 
 func (x *SetQuotaReply) Reset() {
 	*x = SetQuotaReply{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[59]
+	mi := &file_meridian_v1_admin_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4075,7 +4184,7 @@ func (x *SetQuotaReply) String() string {
 func (*SetQuotaReply) ProtoMessage() {}
 
 func (x *SetQuotaReply) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[59]
+	mi := &file_meridian_v1_admin_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4088,7 +4197,7 @@ func (x *SetQuotaReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetQuotaReply.ProtoReflect.Descriptor instead.
 func (*SetQuotaReply) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{59}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *SetQuotaReply) GetQuota() *Quota {
@@ -4107,7 +4216,7 @@ type ListQuotasRequest struct {
 
 func (x *ListQuotasRequest) Reset() {
 	*x = ListQuotasRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[60]
+	mi := &file_meridian_v1_admin_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4119,7 +4228,7 @@ func (x *ListQuotasRequest) String() string {
 func (*ListQuotasRequest) ProtoMessage() {}
 
 func (x *ListQuotasRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[60]
+	mi := &file_meridian_v1_admin_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4132,7 +4241,7 @@ func (x *ListQuotasRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListQuotasRequest.ProtoReflect.Descriptor instead.
 func (*ListQuotasRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{60}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{61}
 }
 
 // The quotas.
@@ -4146,7 +4255,7 @@ type ListQuotasReply struct {
 
 func (x *ListQuotasReply) Reset() {
 	*x = ListQuotasReply{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[61]
+	mi := &file_meridian_v1_admin_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4158,7 +4267,7 @@ func (x *ListQuotasReply) String() string {
 func (*ListQuotasReply) ProtoMessage() {}
 
 func (x *ListQuotasReply) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[61]
+	mi := &file_meridian_v1_admin_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4171,7 +4280,7 @@ func (x *ListQuotasReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListQuotasReply.ProtoReflect.Descriptor instead.
 func (*ListQuotasReply) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{61}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *ListQuotasReply) GetQuotas() []*Quota {
@@ -4206,7 +4315,7 @@ type Quota struct {
 
 func (x *Quota) Reset() {
 	*x = Quota{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[62]
+	mi := &file_meridian_v1_admin_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4218,7 +4327,7 @@ func (x *Quota) String() string {
 func (*Quota) ProtoMessage() {}
 
 func (x *Quota) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[62]
+	mi := &file_meridian_v1_admin_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4231,7 +4340,7 @@ func (x *Quota) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Quota.ProtoReflect.Descriptor instead.
 func (*Quota) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{62}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *Quota) GetKeyspace() string {
@@ -4303,7 +4412,7 @@ type RecoverClusterRequest struct {
 
 func (x *RecoverClusterRequest) Reset() {
 	*x = RecoverClusterRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[63]
+	mi := &file_meridian_v1_admin_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4315,7 +4424,7 @@ func (x *RecoverClusterRequest) String() string {
 func (*RecoverClusterRequest) ProtoMessage() {}
 
 func (x *RecoverClusterRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[63]
+	mi := &file_meridian_v1_admin_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4328,7 +4437,7 @@ func (x *RecoverClusterRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecoverClusterRequest.ProtoReflect.Descriptor instead.
 func (*RecoverClusterRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{63}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *RecoverClusterRequest) GetAcceptDataLoss() bool {
@@ -4370,7 +4479,7 @@ type RecoverClusterReply struct {
 
 func (x *RecoverClusterReply) Reset() {
 	*x = RecoverClusterReply{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[64]
+	mi := &file_meridian_v1_admin_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4382,7 +4491,7 @@ func (x *RecoverClusterReply) String() string {
 func (*RecoverClusterReply) ProtoMessage() {}
 
 func (x *RecoverClusterReply) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[64]
+	mi := &file_meridian_v1_admin_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4395,7 +4504,7 @@ func (x *RecoverClusterReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecoverClusterReply.ProtoReflect.Descriptor instead.
 func (*RecoverClusterReply) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{64}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *RecoverClusterReply) GetRecovered() bool {
@@ -4469,7 +4578,7 @@ type KeptKeyspace struct {
 
 func (x *KeptKeyspace) Reset() {
 	*x = KeptKeyspace{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[65]
+	mi := &file_meridian_v1_admin_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4481,7 +4590,7 @@ func (x *KeptKeyspace) String() string {
 func (*KeptKeyspace) ProtoMessage() {}
 
 func (x *KeptKeyspace) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[65]
+	mi := &file_meridian_v1_admin_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4494,7 +4603,7 @@ func (x *KeptKeyspace) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeptKeyspace.ProtoReflect.Descriptor instead.
 func (*KeptKeyspace) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{65}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *KeptKeyspace) GetName() string {
@@ -4529,7 +4638,7 @@ type AdvanceEtcdRequest struct {
 
 func (x *AdvanceEtcdRequest) Reset() {
 	*x = AdvanceEtcdRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[66]
+	mi := &file_meridian_v1_admin_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4541,7 +4650,7 @@ func (x *AdvanceEtcdRequest) String() string {
 func (*AdvanceEtcdRequest) ProtoMessage() {}
 
 func (x *AdvanceEtcdRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[66]
+	mi := &file_meridian_v1_admin_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4554,7 +4663,7 @@ func (x *AdvanceEtcdRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AdvanceEtcdRequest.ProtoReflect.Descriptor instead.
 func (*AdvanceEtcdRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{66}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{67}
 }
 
 func (x *AdvanceEtcdRequest) GetRevision() uint64 {
@@ -4575,7 +4684,7 @@ type AdvanceEtcdReply struct {
 
 func (x *AdvanceEtcdReply) Reset() {
 	*x = AdvanceEtcdReply{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[67]
+	mi := &file_meridian_v1_admin_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4587,7 +4696,7 @@ func (x *AdvanceEtcdReply) String() string {
 func (*AdvanceEtcdReply) ProtoMessage() {}
 
 func (x *AdvanceEtcdReply) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[67]
+	mi := &file_meridian_v1_admin_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4600,7 +4709,7 @@ func (x *AdvanceEtcdReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AdvanceEtcdReply.ProtoReflect.Descriptor instead.
 func (*AdvanceEtcdReply) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{67}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{68}
 }
 
 func (x *AdvanceEtcdReply) GetRevision() uint64 {
@@ -4623,7 +4732,7 @@ type AdvanceEtcdStoreRequest struct {
 
 func (x *AdvanceEtcdStoreRequest) Reset() {
 	*x = AdvanceEtcdStoreRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[68]
+	mi := &file_meridian_v1_admin_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4635,7 +4744,7 @@ func (x *AdvanceEtcdStoreRequest) String() string {
 func (*AdvanceEtcdStoreRequest) ProtoMessage() {}
 
 func (x *AdvanceEtcdStoreRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[68]
+	mi := &file_meridian_v1_admin_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4648,7 +4757,7 @@ func (x *AdvanceEtcdStoreRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AdvanceEtcdStoreRequest.ProtoReflect.Descriptor instead.
 func (*AdvanceEtcdStoreRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{68}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{69}
 }
 
 func (x *AdvanceEtcdStoreRequest) GetKeyspace() string {
@@ -4687,7 +4796,7 @@ type ImportEtcdRequest struct {
 
 func (x *ImportEtcdRequest) Reset() {
 	*x = ImportEtcdRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[69]
+	mi := &file_meridian_v1_admin_proto_msgTypes[70]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4699,7 +4808,7 @@ func (x *ImportEtcdRequest) String() string {
 func (*ImportEtcdRequest) ProtoMessage() {}
 
 func (x *ImportEtcdRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[69]
+	mi := &file_meridian_v1_admin_proto_msgTypes[70]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4712,7 +4821,7 @@ func (x *ImportEtcdRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ImportEtcdRequest.ProtoReflect.Descriptor instead.
 func (*ImportEtcdRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{69}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{70}
 }
 
 func (x *ImportEtcdRequest) GetKeyspace() string {
@@ -4770,7 +4879,7 @@ type ImportEtcdBegin struct {
 
 func (x *ImportEtcdBegin) Reset() {
 	*x = ImportEtcdBegin{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[70]
+	mi := &file_meridian_v1_admin_proto_msgTypes[71]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4782,7 +4891,7 @@ func (x *ImportEtcdBegin) String() string {
 func (*ImportEtcdBegin) ProtoMessage() {}
 
 func (x *ImportEtcdBegin) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[70]
+	mi := &file_meridian_v1_admin_proto_msgTypes[71]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4795,7 +4904,7 @@ func (x *ImportEtcdBegin) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ImportEtcdBegin.ProtoReflect.Descriptor instead.
 func (*ImportEtcdBegin) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{70}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{71}
 }
 
 func (x *ImportEtcdBegin) GetEndpoints() string {
@@ -4827,7 +4936,7 @@ type ImportEtcdBatch struct {
 
 func (x *ImportEtcdBatch) Reset() {
 	*x = ImportEtcdBatch{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[71]
+	mi := &file_meridian_v1_admin_proto_msgTypes[72]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4839,7 +4948,7 @@ func (x *ImportEtcdBatch) String() string {
 func (*ImportEtcdBatch) ProtoMessage() {}
 
 func (x *ImportEtcdBatch) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[71]
+	mi := &file_meridian_v1_admin_proto_msgTypes[72]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4852,7 +4961,7 @@ func (x *ImportEtcdBatch) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ImportEtcdBatch.ProtoReflect.Descriptor instead.
 func (*ImportEtcdBatch) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{71}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{72}
 }
 
 func (x *ImportEtcdBatch) GetKeys() []*ImportEtcdKey {
@@ -4897,7 +5006,7 @@ type ImportEtcdKey struct {
 
 func (x *ImportEtcdKey) Reset() {
 	*x = ImportEtcdKey{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[72]
+	mi := &file_meridian_v1_admin_proto_msgTypes[73]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4909,7 +5018,7 @@ func (x *ImportEtcdKey) String() string {
 func (*ImportEtcdKey) ProtoMessage() {}
 
 func (x *ImportEtcdKey) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[72]
+	mi := &file_meridian_v1_admin_proto_msgTypes[73]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4922,7 +5031,7 @@ func (x *ImportEtcdKey) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ImportEtcdKey.ProtoReflect.Descriptor instead.
 func (*ImportEtcdKey) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{72}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{73}
 }
 
 func (x *ImportEtcdKey) GetKey() []byte {
@@ -4982,7 +5091,7 @@ type ImportEtcdLeases struct {
 
 func (x *ImportEtcdLeases) Reset() {
 	*x = ImportEtcdLeases{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[73]
+	mi := &file_meridian_v1_admin_proto_msgTypes[74]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4994,7 +5103,7 @@ func (x *ImportEtcdLeases) String() string {
 func (*ImportEtcdLeases) ProtoMessage() {}
 
 func (x *ImportEtcdLeases) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[73]
+	mi := &file_meridian_v1_admin_proto_msgTypes[74]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5007,7 +5116,7 @@ func (x *ImportEtcdLeases) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ImportEtcdLeases.ProtoReflect.Descriptor instead.
 func (*ImportEtcdLeases) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{73}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{74}
 }
 
 func (x *ImportEtcdLeases) GetFirst() int64 {
@@ -5050,7 +5159,7 @@ type ImportEtcdReply struct {
 
 func (x *ImportEtcdReply) Reset() {
 	*x = ImportEtcdReply{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[74]
+	mi := &file_meridian_v1_admin_proto_msgTypes[75]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5062,7 +5171,7 @@ func (x *ImportEtcdReply) String() string {
 func (*ImportEtcdReply) ProtoMessage() {}
 
 func (x *ImportEtcdReply) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[74]
+	mi := &file_meridian_v1_admin_proto_msgTypes[75]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5075,7 +5184,7 @@ func (x *ImportEtcdReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ImportEtcdReply.ProtoReflect.Descriptor instead.
 func (*ImportEtcdReply) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{74}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{75}
 }
 
 func (x *ImportEtcdReply) GetIsApplied() bool {
@@ -5122,7 +5231,7 @@ type ListEtcdStoresRequest struct {
 
 func (x *ListEtcdStoresRequest) Reset() {
 	*x = ListEtcdStoresRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[75]
+	mi := &file_meridian_v1_admin_proto_msgTypes[76]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5134,7 +5243,7 @@ func (x *ListEtcdStoresRequest) String() string {
 func (*ListEtcdStoresRequest) ProtoMessage() {}
 
 func (x *ListEtcdStoresRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[75]
+	mi := &file_meridian_v1_admin_proto_msgTypes[76]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5147,7 +5256,7 @@ func (x *ListEtcdStoresRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListEtcdStoresRequest.ProtoReflect.Descriptor instead.
 func (*ListEtcdStoresRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{75}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{76}
 }
 
 // The stores of etcd's API.
@@ -5161,7 +5270,7 @@ type ListEtcdStoresReply struct {
 
 func (x *ListEtcdStoresReply) Reset() {
 	*x = ListEtcdStoresReply{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[76]
+	mi := &file_meridian_v1_admin_proto_msgTypes[77]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5173,7 +5282,7 @@ func (x *ListEtcdStoresReply) String() string {
 func (*ListEtcdStoresReply) ProtoMessage() {}
 
 func (x *ListEtcdStoresReply) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[76]
+	mi := &file_meridian_v1_admin_proto_msgTypes[77]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5186,7 +5295,7 @@ func (x *ListEtcdStoresReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListEtcdStoresReply.ProtoReflect.Descriptor instead.
 func (*ListEtcdStoresReply) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{76}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{77}
 }
 
 func (x *ListEtcdStoresReply) GetStores() []*EtcdStore {
@@ -5213,7 +5322,7 @@ type EtcdStore struct {
 
 func (x *EtcdStore) Reset() {
 	*x = EtcdStore{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[77]
+	mi := &file_meridian_v1_admin_proto_msgTypes[78]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5225,7 +5334,7 @@ func (x *EtcdStore) String() string {
 func (*EtcdStore) ProtoMessage() {}
 
 func (x *EtcdStore) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[77]
+	mi := &file_meridian_v1_admin_proto_msgTypes[78]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5238,7 +5347,7 @@ func (x *EtcdStore) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EtcdStore.ProtoReflect.Descriptor instead.
 func (*EtcdStore) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{77}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{78}
 }
 
 func (x *EtcdStore) GetKeyspace() string {
@@ -5298,7 +5407,7 @@ type EtcdFigures struct {
 
 func (x *EtcdFigures) Reset() {
 	*x = EtcdFigures{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[78]
+	mi := &file_meridian_v1_admin_proto_msgTypes[79]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5310,7 +5419,7 @@ func (x *EtcdFigures) String() string {
 func (*EtcdFigures) ProtoMessage() {}
 
 func (x *EtcdFigures) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[78]
+	mi := &file_meridian_v1_admin_proto_msgTypes[79]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5323,7 +5432,7 @@ func (x *EtcdFigures) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EtcdFigures.ProtoReflect.Descriptor instead.
 func (*EtcdFigures) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{78}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{79}
 }
 
 func (x *EtcdFigures) GetLeader() uint64 {
@@ -5413,7 +5522,7 @@ type EtcdUser struct {
 
 func (x *EtcdUser) Reset() {
 	*x = EtcdUser{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[79]
+	mi := &file_meridian_v1_admin_proto_msgTypes[80]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5425,7 +5534,7 @@ func (x *EtcdUser) String() string {
 func (*EtcdUser) ProtoMessage() {}
 
 func (x *EtcdUser) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[79]
+	mi := &file_meridian_v1_admin_proto_msgTypes[80]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5438,7 +5547,7 @@ func (x *EtcdUser) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EtcdUser.ProtoReflect.Descriptor instead.
 func (*EtcdUser) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{79}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{80}
 }
 
 func (x *EtcdUser) GetKeyspace() string {
@@ -5473,7 +5582,7 @@ type CommonNames struct {
 
 func (x *CommonNames) Reset() {
 	*x = CommonNames{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[80]
+	mi := &file_meridian_v1_admin_proto_msgTypes[81]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5485,7 +5594,7 @@ func (x *CommonNames) String() string {
 func (*CommonNames) ProtoMessage() {}
 
 func (x *CommonNames) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[80]
+	mi := &file_meridian_v1_admin_proto_msgTypes[81]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5498,7 +5607,7 @@ func (x *CommonNames) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommonNames.ProtoReflect.Descriptor instead.
 func (*CommonNames) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{80}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{81}
 }
 
 func (x *CommonNames) GetNames() []string {
@@ -5521,7 +5630,7 @@ type SetEtcdUserRequest struct {
 
 func (x *SetEtcdUserRequest) Reset() {
 	*x = SetEtcdUserRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[81]
+	mi := &file_meridian_v1_admin_proto_msgTypes[82]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5533,7 +5642,7 @@ func (x *SetEtcdUserRequest) String() string {
 func (*SetEtcdUserRequest) ProtoMessage() {}
 
 func (x *SetEtcdUserRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[81]
+	mi := &file_meridian_v1_admin_proto_msgTypes[82]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5546,7 +5655,7 @@ func (x *SetEtcdUserRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetEtcdUserRequest.ProtoReflect.Descriptor instead.
 func (*SetEtcdUserRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{81}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{82}
 }
 
 func (x *SetEtcdUserRequest) GetChange() *SetUserRequest {
@@ -5578,7 +5687,7 @@ type EtcdRole struct {
 
 func (x *EtcdRole) Reset() {
 	*x = EtcdRole{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[82]
+	mi := &file_meridian_v1_admin_proto_msgTypes[83]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5590,7 +5699,7 @@ func (x *EtcdRole) String() string {
 func (*EtcdRole) ProtoMessage() {}
 
 func (x *EtcdRole) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[82]
+	mi := &file_meridian_v1_admin_proto_msgTypes[83]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5603,7 +5712,7 @@ func (x *EtcdRole) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EtcdRole.ProtoReflect.Descriptor instead.
 func (*EtcdRole) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{82}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{83}
 }
 
 func (x *EtcdRole) GetPermissions() []*EtcdPermission {
@@ -5644,7 +5753,7 @@ type EtcdPermission struct {
 
 func (x *EtcdPermission) Reset() {
 	*x = EtcdPermission{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[83]
+	mi := &file_meridian_v1_admin_proto_msgTypes[84]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5656,7 +5765,7 @@ func (x *EtcdPermission) String() string {
 func (*EtcdPermission) ProtoMessage() {}
 
 func (x *EtcdPermission) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[83]
+	mi := &file_meridian_v1_admin_proto_msgTypes[84]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5669,7 +5778,7 @@ func (x *EtcdPermission) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EtcdPermission.ProtoReflect.Descriptor instead.
 func (*EtcdPermission) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{83}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{84}
 }
 
 func (x *EtcdPermission) GetRight() Right {
@@ -5716,7 +5825,7 @@ type SetEtcdRoleRequest struct {
 
 func (x *SetEtcdRoleRequest) Reset() {
 	*x = SetEtcdRoleRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[84]
+	mi := &file_meridian_v1_admin_proto_msgTypes[85]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5728,7 +5837,7 @@ func (x *SetEtcdRoleRequest) String() string {
 func (*SetEtcdRoleRequest) ProtoMessage() {}
 
 func (x *SetEtcdRoleRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[84]
+	mi := &file_meridian_v1_admin_proto_msgTypes[85]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5741,7 +5850,7 @@ func (x *SetEtcdRoleRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetEtcdRoleRequest.ProtoReflect.Descriptor instead.
 func (*SetEtcdRoleRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{84}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{85}
 }
 
 func (x *SetEtcdRoleRequest) GetName() string {
@@ -5786,7 +5895,7 @@ type BackupTarget struct {
 
 func (x *BackupTarget) Reset() {
 	*x = BackupTarget{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[85]
+	mi := &file_meridian_v1_admin_proto_msgTypes[86]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5798,7 +5907,7 @@ func (x *BackupTarget) String() string {
 func (*BackupTarget) ProtoMessage() {}
 
 func (x *BackupTarget) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[85]
+	mi := &file_meridian_v1_admin_proto_msgTypes[86]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5811,7 +5920,7 @@ func (x *BackupTarget) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BackupTarget.ProtoReflect.Descriptor instead.
 func (*BackupTarget) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{85}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{86}
 }
 
 func (x *BackupTarget) GetTarget() string {
@@ -5879,7 +5988,7 @@ type ReportBackupRequest struct {
 
 func (x *ReportBackupRequest) Reset() {
 	*x = ReportBackupRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[86]
+	mi := &file_meridian_v1_admin_proto_msgTypes[87]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5891,7 +6000,7 @@ func (x *ReportBackupRequest) String() string {
 func (*ReportBackupRequest) ProtoMessage() {}
 
 func (x *ReportBackupRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[86]
+	mi := &file_meridian_v1_admin_proto_msgTypes[87]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5904,7 +6013,7 @@ func (x *ReportBackupRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportBackupRequest.ProtoReflect.Descriptor instead.
 func (*ReportBackupRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{86}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{87}
 }
 
 func (x *ReportBackupRequest) GetTarget() string {
@@ -5967,7 +6076,7 @@ type ReportBackupReply struct {
 
 func (x *ReportBackupReply) Reset() {
 	*x = ReportBackupReply{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[87]
+	mi := &file_meridian_v1_admin_proto_msgTypes[88]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5979,7 +6088,7 @@ func (x *ReportBackupReply) String() string {
 func (*ReportBackupReply) ProtoMessage() {}
 
 func (x *ReportBackupReply) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[87]
+	mi := &file_meridian_v1_admin_proto_msgTypes[88]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5992,7 +6101,7 @@ func (x *ReportBackupReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportBackupReply.ProtoReflect.Descriptor instead.
 func (*ReportBackupReply) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{87}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{88}
 }
 
 func (x *ReportBackupReply) GetChanged() bool {
@@ -6017,7 +6126,7 @@ type KeyspacePart struct {
 
 func (x *KeyspacePart) Reset() {
 	*x = KeyspacePart{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[88]
+	mi := &file_meridian_v1_admin_proto_msgTypes[89]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6029,7 +6138,7 @@ func (x *KeyspacePart) String() string {
 func (*KeyspacePart) ProtoMessage() {}
 
 func (x *KeyspacePart) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[88]
+	mi := &file_meridian_v1_admin_proto_msgTypes[89]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6042,7 +6151,7 @@ func (x *KeyspacePart) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyspacePart.ProtoReflect.Descriptor instead.
 func (*KeyspacePart) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{88}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{89}
 }
 
 func (x *KeyspacePart) GetStart() []byte {
@@ -6084,7 +6193,7 @@ type IncompleteKeyspace struct {
 
 func (x *IncompleteKeyspace) Reset() {
 	*x = IncompleteKeyspace{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[89]
+	mi := &file_meridian_v1_admin_proto_msgTypes[90]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6096,7 +6205,7 @@ func (x *IncompleteKeyspace) String() string {
 func (*IncompleteKeyspace) ProtoMessage() {}
 
 func (x *IncompleteKeyspace) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[89]
+	mi := &file_meridian_v1_admin_proto_msgTypes[90]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6109,7 +6218,7 @@ func (x *IncompleteKeyspace) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use IncompleteKeyspace.ProtoReflect.Descriptor instead.
 func (*IncompleteKeyspace) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{89}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{90}
 }
 
 func (x *IncompleteKeyspace) GetName() string {
@@ -6159,7 +6268,7 @@ type ReportRestoreRequest struct {
 
 func (x *ReportRestoreRequest) Reset() {
 	*x = ReportRestoreRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[90]
+	mi := &file_meridian_v1_admin_proto_msgTypes[91]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6171,7 +6280,7 @@ func (x *ReportRestoreRequest) String() string {
 func (*ReportRestoreRequest) ProtoMessage() {}
 
 func (x *ReportRestoreRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[90]
+	mi := &file_meridian_v1_admin_proto_msgTypes[91]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6184,7 +6293,7 @@ func (x *ReportRestoreRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportRestoreRequest.ProtoReflect.Descriptor instead.
 func (*ReportRestoreRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{90}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{91}
 }
 
 func (x *ReportRestoreRequest) GetKeyspace() string {
@@ -6241,7 +6350,7 @@ type RestoreBegin struct {
 
 func (x *RestoreBegin) Reset() {
 	*x = RestoreBegin{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[91]
+	mi := &file_meridian_v1_admin_proto_msgTypes[92]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6253,7 +6362,7 @@ func (x *RestoreBegin) String() string {
 func (*RestoreBegin) ProtoMessage() {}
 
 func (x *RestoreBegin) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[91]
+	mi := &file_meridian_v1_admin_proto_msgTypes[92]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6266,7 +6375,7 @@ func (x *RestoreBegin) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestoreBegin.ProtoReflect.Descriptor instead.
 func (*RestoreBegin) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{91}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{92}
 }
 
 func (x *RestoreBegin) GetTarget() string {
@@ -6317,7 +6426,7 @@ type RestoreEnd struct {
 
 func (x *RestoreEnd) Reset() {
 	*x = RestoreEnd{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[92]
+	mi := &file_meridian_v1_admin_proto_msgTypes[93]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6329,7 +6438,7 @@ func (x *RestoreEnd) String() string {
 func (*RestoreEnd) ProtoMessage() {}
 
 func (x *RestoreEnd) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[92]
+	mi := &file_meridian_v1_admin_proto_msgTypes[93]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6342,7 +6451,7 @@ func (x *RestoreEnd) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestoreEnd.ProtoReflect.Descriptor instead.
 func (*RestoreEnd) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{92}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{93}
 }
 
 func (x *RestoreEnd) GetUnixMs() uint64 {
@@ -6370,7 +6479,7 @@ type ReportRestoreReply struct {
 
 func (x *ReportRestoreReply) Reset() {
 	*x = ReportRestoreReply{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[93]
+	mi := &file_meridian_v1_admin_proto_msgTypes[94]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6382,7 +6491,7 @@ func (x *ReportRestoreReply) String() string {
 func (*ReportRestoreReply) ProtoMessage() {}
 
 func (x *ReportRestoreReply) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[93]
+	mi := &file_meridian_v1_admin_proto_msgTypes[94]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6395,7 +6504,7 @@ func (x *ReportRestoreReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportRestoreReply.ProtoReflect.Descriptor instead.
 func (*ReportRestoreReply) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{93}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{94}
 }
 
 func (x *ReportRestoreReply) GetChanged() bool {
@@ -6466,7 +6575,7 @@ const file_meridian_v1_admin_proto_rawDesc = "" +
 	"\tsilent_ms\x18\x03 \x01(\x04R\bsilentMs\"\x12\n" +
 	"\x10ListNodesRequest\"?\n" +
 	"\x0eListNodesReply\x12-\n" +
-	"\x05nodes\x18\x01 \x03(\v2\x17.meridian.v1.NodeStatusR\x05nodes\"\xbe\x01\n" +
+	"\x05nodes\x18\x01 \x03(\v2\x17.meridian.v1.NodeStatusR\x05nodes\"\xef\x01\n" +
 	"\n" +
 	"NodeStatus\x12%\n" +
 	"\x04node\x18\x01 \x01(\v2\x11.meridian.v1.NodeR\x04node\x12\x1a\n" +
@@ -6474,8 +6583,22 @@ const file_meridian_v1_admin_proto_rawDesc = "" +
 	"\aleaders\x18\x03 \x01(\x04R\aleaders\x12\x18\n" +
 	"\arelease\x18\n" +
 	" \x01(\tR\arelease\x12'\n" +
-	"\rround_trip_us\x18\v \x01(\x04H\x00R\vroundTripUs\x88\x01\x01B\x10\n" +
-	"\x0e_round_trip_us\"|\n" +
+	"\rround_trip_us\x18\v \x01(\x04H\x00R\vroundTripUs\x88\x01\x01\x12/\n" +
+	"\x06memory\x18\f \x01(\v2\x17.meridian.v1.NodeMemoryR\x06memoryB\x10\n" +
+	"\x0e_round_trip_us\"\xf5\x01\n" +
+	"\n" +
+	"NodeMemory\x12\x1d\n" +
+	"\n" +
+	"rows_bytes\x18\x01 \x01(\x04R\trowsBytes\x12#\n" +
+	"\rhistory_bytes\x18\x02 \x01(\x04R\fhistoryBytes\x12%\n" +
+	"\x0esessions_bytes\x18\x03 \x01(\x04R\rsessionsBytes\x12\x1b\n" +
+	"\tlog_bytes\x18\x04 \x01(\x04R\blogBytes\x12\x1f\n" +
+	"\vother_bytes\x18\x05 \x01(\x04R\n" +
+	"otherBytes\x12\x1d\n" +
+	"\n" +
+	"used_bytes\x18\x06 \x01(\x04R\tusedBytes\x12\x1f\n" +
+	"\vlimit_bytes\x18\a \x01(\x04R\n" +
+	"limitBytes\"|\n" +
 	"\x16SetNodeStandingRequest\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\x04R\x04node\x125\n" +
 	"\bstanding\x18\x02 \x01(\x0e2\x19.meridian.v1.NodeStandingR\bstanding\x12\x17\n" +
@@ -6930,7 +7053,7 @@ func file_meridian_v1_admin_proto_rawDescGZIP() []byte {
 }
 
 var file_meridian_v1_admin_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_meridian_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 97)
+var file_meridian_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 98)
 var file_meridian_v1_admin_proto_goTypes = []any{
 	(Right)(0),                       // 0: meridian.v1.Right
 	(*InitRequest)(nil),              // 1: meridian.v1.InitRequest
@@ -6945,236 +7068,238 @@ var file_meridian_v1_admin_proto_goTypes = []any{
 	(*ListNodesRequest)(nil),         // 10: meridian.v1.ListNodesRequest
 	(*ListNodesReply)(nil),           // 11: meridian.v1.ListNodesReply
 	(*NodeStatus)(nil),               // 12: meridian.v1.NodeStatus
-	(*SetNodeStandingRequest)(nil),   // 13: meridian.v1.SetNodeStandingRequest
-	(*SetNodeStandingReply)(nil),     // 14: meridian.v1.SetNodeStandingReply
-	(*ReplaceNodeRequest)(nil),       // 15: meridian.v1.ReplaceNodeRequest
-	(*ReplaceNodeReply)(nil),         // 16: meridian.v1.ReplaceNodeReply
-	(*NodeBlocker)(nil),              // 17: meridian.v1.NodeBlocker
-	(*CreateKeyspaceRequest)(nil),    // 18: meridian.v1.CreateKeyspaceRequest
-	(*CreateKeyspaceReply)(nil),      // 19: meridian.v1.CreateKeyspaceReply
-	(*SplitPartitionRequest)(nil),    // 20: meridian.v1.SplitPartitionRequest
-	(*SplitPartitionReply)(nil),      // 21: meridian.v1.SplitPartitionReply
-	(*MergePartitionRequest)(nil),    // 22: meridian.v1.MergePartitionRequest
-	(*MergePartitionReply)(nil),      // 23: meridian.v1.MergePartitionReply
-	(*RecoverPartitionRequest)(nil),  // 24: meridian.v1.RecoverPartitionRequest
-	(*RecoverPartitionReply)(nil),    // 25: meridian.v1.RecoverPartitionReply
-	(*SurveyedReplica)(nil),          // 26: meridian.v1.SurveyedReplica
-	(*ListKeyspacesRequest)(nil),     // 27: meridian.v1.ListKeyspacesRequest
-	(*ListKeyspacesReply)(nil),       // 28: meridian.v1.ListKeyspacesReply
-	(*DroppedKeyspace)(nil),          // 29: meridian.v1.DroppedKeyspace
-	(*GetKeyspaceRequest)(nil),       // 30: meridian.v1.GetKeyspaceRequest
-	(*GetKeyspaceReply)(nil),         // 31: meridian.v1.GetKeyspaceReply
-	(*PartitionStatus)(nil),          // 32: meridian.v1.PartitionStatus
-	(*PartitionLoad)(nil),            // 33: meridian.v1.PartitionLoad
-	(*ExplainPartitionRequest)(nil),  // 34: meridian.v1.ExplainPartitionRequest
-	(*ExplainPartitionReply)(nil),    // 35: meridian.v1.ExplainPartitionReply
-	(*Decision)(nil),                 // 36: meridian.v1.Decision
-	(*DiagnoseRequest)(nil),          // 37: meridian.v1.DiagnoseRequest
-	(*DiagnoseReply)(nil),            // 38: meridian.v1.DiagnoseReply
-	(*Finding)(nil),                  // 39: meridian.v1.Finding
-	(*DropKeyspaceRequest)(nil),      // 40: meridian.v1.DropKeyspaceRequest
-	(*DropKeyspaceReply)(nil),        // 41: meridian.v1.DropKeyspaceReply
-	(*PurgeKeyspaceRequest)(nil),     // 42: meridian.v1.PurgeKeyspaceRequest
-	(*PurgeKeyspaceReply)(nil),       // 43: meridian.v1.PurgeKeyspaceReply
-	(*RestoreKeyspaceRequest)(nil),   // 44: meridian.v1.RestoreKeyspaceRequest
-	(*RestoreKeyspaceReply)(nil),     // 45: meridian.v1.RestoreKeyspaceReply
-	(*User)(nil),                     // 46: meridian.v1.User
-	(*Grant)(nil),                    // 47: meridian.v1.Grant
-	(*UserToken)(nil),                // 48: meridian.v1.UserToken
-	(*ListUsersRequest)(nil),         // 49: meridian.v1.ListUsersRequest
-	(*ListUsersReply)(nil),           // 50: meridian.v1.ListUsersReply
-	(*SetUserRequest)(nil),           // 51: meridian.v1.SetUserRequest
-	(*SetUserReply)(nil),             // 52: meridian.v1.SetUserReply
-	(*AlterKeyspaceRequest)(nil),     // 53: meridian.v1.AlterKeyspaceRequest
-	(*AlterKeyspaceReply)(nil),       // 54: meridian.v1.AlterKeyspaceReply
-	(*SetReplicasRequest)(nil),       // 55: meridian.v1.SetReplicasRequest
-	(*SetLeaderZonesRequest)(nil),    // 56: meridian.v1.SetLeaderZonesRequest
-	(*SetLeaderZonesReply)(nil),      // 57: meridian.v1.SetLeaderZonesReply
-	(*SetReplicasReply)(nil),         // 58: meridian.v1.SetReplicasReply
-	(*SetQuotaRequest)(nil),          // 59: meridian.v1.SetQuotaRequest
-	(*SetQuotaReply)(nil),            // 60: meridian.v1.SetQuotaReply
-	(*ListQuotasRequest)(nil),        // 61: meridian.v1.ListQuotasRequest
-	(*ListQuotasReply)(nil),          // 62: meridian.v1.ListQuotasReply
-	(*Quota)(nil),                    // 63: meridian.v1.Quota
-	(*RecoverClusterRequest)(nil),    // 64: meridian.v1.RecoverClusterRequest
-	(*RecoverClusterReply)(nil),      // 65: meridian.v1.RecoverClusterReply
-	(*KeptKeyspace)(nil),             // 66: meridian.v1.KeptKeyspace
-	(*AdvanceEtcdRequest)(nil),       // 67: meridian.v1.AdvanceEtcdRequest
-	(*AdvanceEtcdReply)(nil),         // 68: meridian.v1.AdvanceEtcdReply
-	(*AdvanceEtcdStoreRequest)(nil),  // 69: meridian.v1.AdvanceEtcdStoreRequest
-	(*ImportEtcdRequest)(nil),        // 70: meridian.v1.ImportEtcdRequest
-	(*ImportEtcdBegin)(nil),          // 71: meridian.v1.ImportEtcdBegin
-	(*ImportEtcdBatch)(nil),          // 72: meridian.v1.ImportEtcdBatch
-	(*ImportEtcdKey)(nil),            // 73: meridian.v1.ImportEtcdKey
-	(*ImportEtcdLeases)(nil),         // 74: meridian.v1.ImportEtcdLeases
-	(*ImportEtcdReply)(nil),          // 75: meridian.v1.ImportEtcdReply
-	(*ListEtcdStoresRequest)(nil),    // 76: meridian.v1.ListEtcdStoresRequest
-	(*ListEtcdStoresReply)(nil),      // 77: meridian.v1.ListEtcdStoresReply
-	(*EtcdStore)(nil),                // 78: meridian.v1.EtcdStore
-	(*EtcdFigures)(nil),              // 79: meridian.v1.EtcdFigures
-	(*EtcdUser)(nil),                 // 80: meridian.v1.EtcdUser
-	(*CommonNames)(nil),              // 81: meridian.v1.CommonNames
-	(*SetEtcdUserRequest)(nil),       // 82: meridian.v1.SetEtcdUserRequest
-	(*EtcdRole)(nil),                 // 83: meridian.v1.EtcdRole
-	(*EtcdPermission)(nil),           // 84: meridian.v1.EtcdPermission
-	(*SetEtcdRoleRequest)(nil),       // 85: meridian.v1.SetEtcdRoleRequest
-	(*BackupTarget)(nil),             // 86: meridian.v1.BackupTarget
-	(*ReportBackupRequest)(nil),      // 87: meridian.v1.ReportBackupRequest
-	(*ReportBackupReply)(nil),        // 88: meridian.v1.ReportBackupReply
-	(*KeyspacePart)(nil),             // 89: meridian.v1.KeyspacePart
-	(*IncompleteKeyspace)(nil),       // 90: meridian.v1.IncompleteKeyspace
-	(*ReportRestoreRequest)(nil),     // 91: meridian.v1.ReportRestoreRequest
-	(*RestoreBegin)(nil),             // 92: meridian.v1.RestoreBegin
-	(*RestoreEnd)(nil),               // 93: meridian.v1.RestoreEnd
-	(*ReportRestoreReply)(nil),       // 94: meridian.v1.ReportRestoreReply
-	nil,                              // 95: meridian.v1.ListUsersReply.EtcdUsersEntry
-	nil,                              // 96: meridian.v1.ListUsersReply.EtcdRolesEntry
-	nil,                              // 97: meridian.v1.ImportEtcdLeases.TtlsEntry
-	(*Replica)(nil),                  // 98: meridian.v1.Replica
-	(*Node)(nil),                     // 99: meridian.v1.Node
-	(NodeStanding)(0),                // 100: meridian.v1.NodeStanding
-	(KeyKind)(0),                     // 101: meridian.v1.KeyKind
-	(Layout)(0),                      // 102: meridian.v1.Layout
-	(*Keyspace)(nil),                 // 103: meridian.v1.Keyspace
-	(*Partition)(nil),                // 104: meridian.v1.Partition
+	(*NodeMemory)(nil),               // 13: meridian.v1.NodeMemory
+	(*SetNodeStandingRequest)(nil),   // 14: meridian.v1.SetNodeStandingRequest
+	(*SetNodeStandingReply)(nil),     // 15: meridian.v1.SetNodeStandingReply
+	(*ReplaceNodeRequest)(nil),       // 16: meridian.v1.ReplaceNodeRequest
+	(*ReplaceNodeReply)(nil),         // 17: meridian.v1.ReplaceNodeReply
+	(*NodeBlocker)(nil),              // 18: meridian.v1.NodeBlocker
+	(*CreateKeyspaceRequest)(nil),    // 19: meridian.v1.CreateKeyspaceRequest
+	(*CreateKeyspaceReply)(nil),      // 20: meridian.v1.CreateKeyspaceReply
+	(*SplitPartitionRequest)(nil),    // 21: meridian.v1.SplitPartitionRequest
+	(*SplitPartitionReply)(nil),      // 22: meridian.v1.SplitPartitionReply
+	(*MergePartitionRequest)(nil),    // 23: meridian.v1.MergePartitionRequest
+	(*MergePartitionReply)(nil),      // 24: meridian.v1.MergePartitionReply
+	(*RecoverPartitionRequest)(nil),  // 25: meridian.v1.RecoverPartitionRequest
+	(*RecoverPartitionReply)(nil),    // 26: meridian.v1.RecoverPartitionReply
+	(*SurveyedReplica)(nil),          // 27: meridian.v1.SurveyedReplica
+	(*ListKeyspacesRequest)(nil),     // 28: meridian.v1.ListKeyspacesRequest
+	(*ListKeyspacesReply)(nil),       // 29: meridian.v1.ListKeyspacesReply
+	(*DroppedKeyspace)(nil),          // 30: meridian.v1.DroppedKeyspace
+	(*GetKeyspaceRequest)(nil),       // 31: meridian.v1.GetKeyspaceRequest
+	(*GetKeyspaceReply)(nil),         // 32: meridian.v1.GetKeyspaceReply
+	(*PartitionStatus)(nil),          // 33: meridian.v1.PartitionStatus
+	(*PartitionLoad)(nil),            // 34: meridian.v1.PartitionLoad
+	(*ExplainPartitionRequest)(nil),  // 35: meridian.v1.ExplainPartitionRequest
+	(*ExplainPartitionReply)(nil),    // 36: meridian.v1.ExplainPartitionReply
+	(*Decision)(nil),                 // 37: meridian.v1.Decision
+	(*DiagnoseRequest)(nil),          // 38: meridian.v1.DiagnoseRequest
+	(*DiagnoseReply)(nil),            // 39: meridian.v1.DiagnoseReply
+	(*Finding)(nil),                  // 40: meridian.v1.Finding
+	(*DropKeyspaceRequest)(nil),      // 41: meridian.v1.DropKeyspaceRequest
+	(*DropKeyspaceReply)(nil),        // 42: meridian.v1.DropKeyspaceReply
+	(*PurgeKeyspaceRequest)(nil),     // 43: meridian.v1.PurgeKeyspaceRequest
+	(*PurgeKeyspaceReply)(nil),       // 44: meridian.v1.PurgeKeyspaceReply
+	(*RestoreKeyspaceRequest)(nil),   // 45: meridian.v1.RestoreKeyspaceRequest
+	(*RestoreKeyspaceReply)(nil),     // 46: meridian.v1.RestoreKeyspaceReply
+	(*User)(nil),                     // 47: meridian.v1.User
+	(*Grant)(nil),                    // 48: meridian.v1.Grant
+	(*UserToken)(nil),                // 49: meridian.v1.UserToken
+	(*ListUsersRequest)(nil),         // 50: meridian.v1.ListUsersRequest
+	(*ListUsersReply)(nil),           // 51: meridian.v1.ListUsersReply
+	(*SetUserRequest)(nil),           // 52: meridian.v1.SetUserRequest
+	(*SetUserReply)(nil),             // 53: meridian.v1.SetUserReply
+	(*AlterKeyspaceRequest)(nil),     // 54: meridian.v1.AlterKeyspaceRequest
+	(*AlterKeyspaceReply)(nil),       // 55: meridian.v1.AlterKeyspaceReply
+	(*SetReplicasRequest)(nil),       // 56: meridian.v1.SetReplicasRequest
+	(*SetLeaderZonesRequest)(nil),    // 57: meridian.v1.SetLeaderZonesRequest
+	(*SetLeaderZonesReply)(nil),      // 58: meridian.v1.SetLeaderZonesReply
+	(*SetReplicasReply)(nil),         // 59: meridian.v1.SetReplicasReply
+	(*SetQuotaRequest)(nil),          // 60: meridian.v1.SetQuotaRequest
+	(*SetQuotaReply)(nil),            // 61: meridian.v1.SetQuotaReply
+	(*ListQuotasRequest)(nil),        // 62: meridian.v1.ListQuotasRequest
+	(*ListQuotasReply)(nil),          // 63: meridian.v1.ListQuotasReply
+	(*Quota)(nil),                    // 64: meridian.v1.Quota
+	(*RecoverClusterRequest)(nil),    // 65: meridian.v1.RecoverClusterRequest
+	(*RecoverClusterReply)(nil),      // 66: meridian.v1.RecoverClusterReply
+	(*KeptKeyspace)(nil),             // 67: meridian.v1.KeptKeyspace
+	(*AdvanceEtcdRequest)(nil),       // 68: meridian.v1.AdvanceEtcdRequest
+	(*AdvanceEtcdReply)(nil),         // 69: meridian.v1.AdvanceEtcdReply
+	(*AdvanceEtcdStoreRequest)(nil),  // 70: meridian.v1.AdvanceEtcdStoreRequest
+	(*ImportEtcdRequest)(nil),        // 71: meridian.v1.ImportEtcdRequest
+	(*ImportEtcdBegin)(nil),          // 72: meridian.v1.ImportEtcdBegin
+	(*ImportEtcdBatch)(nil),          // 73: meridian.v1.ImportEtcdBatch
+	(*ImportEtcdKey)(nil),            // 74: meridian.v1.ImportEtcdKey
+	(*ImportEtcdLeases)(nil),         // 75: meridian.v1.ImportEtcdLeases
+	(*ImportEtcdReply)(nil),          // 76: meridian.v1.ImportEtcdReply
+	(*ListEtcdStoresRequest)(nil),    // 77: meridian.v1.ListEtcdStoresRequest
+	(*ListEtcdStoresReply)(nil),      // 78: meridian.v1.ListEtcdStoresReply
+	(*EtcdStore)(nil),                // 79: meridian.v1.EtcdStore
+	(*EtcdFigures)(nil),              // 80: meridian.v1.EtcdFigures
+	(*EtcdUser)(nil),                 // 81: meridian.v1.EtcdUser
+	(*CommonNames)(nil),              // 82: meridian.v1.CommonNames
+	(*SetEtcdUserRequest)(nil),       // 83: meridian.v1.SetEtcdUserRequest
+	(*EtcdRole)(nil),                 // 84: meridian.v1.EtcdRole
+	(*EtcdPermission)(nil),           // 85: meridian.v1.EtcdPermission
+	(*SetEtcdRoleRequest)(nil),       // 86: meridian.v1.SetEtcdRoleRequest
+	(*BackupTarget)(nil),             // 87: meridian.v1.BackupTarget
+	(*ReportBackupRequest)(nil),      // 88: meridian.v1.ReportBackupRequest
+	(*ReportBackupReply)(nil),        // 89: meridian.v1.ReportBackupReply
+	(*KeyspacePart)(nil),             // 90: meridian.v1.KeyspacePart
+	(*IncompleteKeyspace)(nil),       // 91: meridian.v1.IncompleteKeyspace
+	(*ReportRestoreRequest)(nil),     // 92: meridian.v1.ReportRestoreRequest
+	(*RestoreBegin)(nil),             // 93: meridian.v1.RestoreBegin
+	(*RestoreEnd)(nil),               // 94: meridian.v1.RestoreEnd
+	(*ReportRestoreReply)(nil),       // 95: meridian.v1.ReportRestoreReply
+	nil,                              // 96: meridian.v1.ListUsersReply.EtcdUsersEntry
+	nil,                              // 97: meridian.v1.ListUsersReply.EtcdRolesEntry
+	nil,                              // 98: meridian.v1.ImportEtcdLeases.TtlsEntry
+	(*Replica)(nil),                  // 99: meridian.v1.Replica
+	(*Node)(nil),                     // 100: meridian.v1.Node
+	(NodeStanding)(0),                // 101: meridian.v1.NodeStanding
+	(KeyKind)(0),                     // 102: meridian.v1.KeyKind
+	(Layout)(0),                      // 103: meridian.v1.Layout
+	(*Keyspace)(nil),                 // 104: meridian.v1.Keyspace
+	(*Partition)(nil),                // 105: meridian.v1.Partition
 }
 var file_meridian_v1_admin_proto_depIdxs = []int32{
-	98,  // 0: meridian.v1.ClusterStatusReply.driver_members:type_name -> meridian.v1.Replica
-	99,  // 1: meridian.v1.ClusterStatusReply.nodes:type_name -> meridian.v1.Node
-	86,  // 2: meridian.v1.ClusterStatusReply.backup_targets:type_name -> meridian.v1.BackupTarget
-	39,  // 3: meridian.v1.ClusterStatusReply.findings:type_name -> meridian.v1.Finding
+	99,  // 0: meridian.v1.ClusterStatusReply.driver_members:type_name -> meridian.v1.Replica
+	100, // 1: meridian.v1.ClusterStatusReply.nodes:type_name -> meridian.v1.Node
+	87,  // 2: meridian.v1.ClusterStatusReply.backup_targets:type_name -> meridian.v1.BackupTarget
+	40,  // 3: meridian.v1.ClusterStatusReply.findings:type_name -> meridian.v1.Finding
 	9,   // 4: meridian.v1.RaiseFeatureLevelReply.behind:type_name -> meridian.v1.NodeFeatureLevel
 	12,  // 5: meridian.v1.ListNodesReply.nodes:type_name -> meridian.v1.NodeStatus
-	99,  // 6: meridian.v1.NodeStatus.node:type_name -> meridian.v1.Node
-	100, // 7: meridian.v1.SetNodeStandingRequest.standing:type_name -> meridian.v1.NodeStanding
-	100, // 8: meridian.v1.SetNodeStandingReply.standing:type_name -> meridian.v1.NodeStanding
-	17,  // 9: meridian.v1.SetNodeStandingReply.refused:type_name -> meridian.v1.NodeBlocker
-	17,  // 10: meridian.v1.SetNodeStandingReply.waiting:type_name -> meridian.v1.NodeBlocker
-	100, // 11: meridian.v1.ReplaceNodeReply.standing:type_name -> meridian.v1.NodeStanding
-	17,  // 12: meridian.v1.ReplaceNodeReply.refused:type_name -> meridian.v1.NodeBlocker
-	101, // 13: meridian.v1.CreateKeyspaceRequest.keys:type_name -> meridian.v1.KeyKind
-	102, // 14: meridian.v1.CreateKeyspaceRequest.layout:type_name -> meridian.v1.Layout
-	103, // 15: meridian.v1.CreateKeyspaceReply.keyspace:type_name -> meridian.v1.Keyspace
-	26,  // 16: meridian.v1.RecoverPartitionReply.replicas:type_name -> meridian.v1.SurveyedReplica
-	103, // 17: meridian.v1.ListKeyspacesReply.keyspaces:type_name -> meridian.v1.Keyspace
-	29,  // 18: meridian.v1.ListKeyspacesReply.dropped:type_name -> meridian.v1.DroppedKeyspace
-	90,  // 19: meridian.v1.ListKeyspacesReply.incomplete:type_name -> meridian.v1.IncompleteKeyspace
-	103, // 20: meridian.v1.DroppedKeyspace.keyspace:type_name -> meridian.v1.Keyspace
-	103, // 21: meridian.v1.GetKeyspaceReply.keyspace:type_name -> meridian.v1.Keyspace
-	104, // 22: meridian.v1.GetKeyspaceReply.partitions:type_name -> meridian.v1.Partition
-	32,  // 23: meridian.v1.GetKeyspaceReply.statuses:type_name -> meridian.v1.PartitionStatus
-	33,  // 24: meridian.v1.PartitionStatus.load:type_name -> meridian.v1.PartitionLoad
-	104, // 25: meridian.v1.ExplainPartitionReply.partition:type_name -> meridian.v1.Partition
-	32,  // 26: meridian.v1.ExplainPartitionReply.status:type_name -> meridian.v1.PartitionStatus
-	36,  // 27: meridian.v1.ExplainPartitionReply.decisions:type_name -> meridian.v1.Decision
-	39,  // 28: meridian.v1.DiagnoseReply.findings:type_name -> meridian.v1.Finding
-	103, // 29: meridian.v1.RestoreKeyspaceReply.keyspace:type_name -> meridian.v1.Keyspace
-	47,  // 30: meridian.v1.User.grants:type_name -> meridian.v1.Grant
-	48,  // 31: meridian.v1.User.tokens:type_name -> meridian.v1.UserToken
-	0,   // 32: meridian.v1.Grant.right:type_name -> meridian.v1.Right
-	46,  // 33: meridian.v1.ListUsersReply.users:type_name -> meridian.v1.User
-	95,  // 34: meridian.v1.ListUsersReply.etcd_users:type_name -> meridian.v1.ListUsersReply.EtcdUsersEntry
-	96,  // 35: meridian.v1.ListUsersReply.etcd_roles:type_name -> meridian.v1.ListUsersReply.EtcdRolesEntry
-	46,  // 36: meridian.v1.SetUserRequest.user:type_name -> meridian.v1.User
-	103, // 37: meridian.v1.AlterKeyspaceReply.keyspace:type_name -> meridian.v1.Keyspace
-	103, // 38: meridian.v1.SetLeaderZonesReply.keyspace:type_name -> meridian.v1.Keyspace
-	103, // 39: meridian.v1.SetReplicasReply.keyspace:type_name -> meridian.v1.Keyspace
-	63,  // 40: meridian.v1.SetQuotaReply.quota:type_name -> meridian.v1.Quota
-	63,  // 41: meridian.v1.ListQuotasReply.quotas:type_name -> meridian.v1.Quota
-	66,  // 42: meridian.v1.RecoverClusterReply.keyspaces:type_name -> meridian.v1.KeptKeyspace
-	71,  // 43: meridian.v1.ImportEtcdRequest.begins:type_name -> meridian.v1.ImportEtcdBegin
-	72,  // 44: meridian.v1.ImportEtcdRequest.batch:type_name -> meridian.v1.ImportEtcdBatch
-	73,  // 45: meridian.v1.ImportEtcdBatch.keys:type_name -> meridian.v1.ImportEtcdKey
-	74,  // 46: meridian.v1.ImportEtcdBatch.leases:type_name -> meridian.v1.ImportEtcdLeases
-	97,  // 47: meridian.v1.ImportEtcdLeases.ttls:type_name -> meridian.v1.ImportEtcdLeases.TtlsEntry
-	78,  // 48: meridian.v1.ListEtcdStoresReply.stores:type_name -> meridian.v1.EtcdStore
-	79,  // 49: meridian.v1.EtcdStore.figures:type_name -> meridian.v1.EtcdFigures
-	81,  // 50: meridian.v1.EtcdUser.common_names:type_name -> meridian.v1.CommonNames
-	51,  // 51: meridian.v1.SetEtcdUserRequest.change:type_name -> meridian.v1.SetUserRequest
-	80,  // 52: meridian.v1.SetEtcdUserRequest.etcd:type_name -> meridian.v1.EtcdUser
-	84,  // 53: meridian.v1.EtcdRole.permissions:type_name -> meridian.v1.EtcdPermission
-	0,   // 54: meridian.v1.EtcdPermission.right:type_name -> meridian.v1.Right
-	83,  // 55: meridian.v1.SetEtcdRoleRequest.role:type_name -> meridian.v1.EtcdRole
-	89,  // 56: meridian.v1.IncompleteKeyspace.parts:type_name -> meridian.v1.KeyspacePart
-	89,  // 57: meridian.v1.ReportRestoreRequest.part:type_name -> meridian.v1.KeyspacePart
-	92,  // 58: meridian.v1.ReportRestoreRequest.begins:type_name -> meridian.v1.RestoreBegin
-	93,  // 59: meridian.v1.ReportRestoreRequest.ended:type_name -> meridian.v1.RestoreEnd
-	89,  // 60: meridian.v1.RestoreEnd.lost:type_name -> meridian.v1.KeyspacePart
-	80,  // 61: meridian.v1.ListUsersReply.EtcdUsersEntry.value:type_name -> meridian.v1.EtcdUser
-	83,  // 62: meridian.v1.ListUsersReply.EtcdRolesEntry.value:type_name -> meridian.v1.EtcdRole
-	1,   // 63: meridian.v1.Admin.Init:input_type -> meridian.v1.InitRequest
-	3,   // 64: meridian.v1.Admin.ClusterStatus:input_type -> meridian.v1.ClusterStatusRequest
-	10,  // 65: meridian.v1.Admin.ListNodes:input_type -> meridian.v1.ListNodesRequest
-	13,  // 66: meridian.v1.Admin.SetNodeStanding:input_type -> meridian.v1.SetNodeStandingRequest
-	15,  // 67: meridian.v1.Admin.ReplaceNode:input_type -> meridian.v1.ReplaceNodeRequest
-	7,   // 68: meridian.v1.Admin.RaiseFeatureLevel:input_type -> meridian.v1.RaiseFeatureLevelRequest
-	5,   // 69: meridian.v1.Admin.RequireTls:input_type -> meridian.v1.RequireTlsRequest
-	18,  // 70: meridian.v1.Admin.CreateKeyspace:input_type -> meridian.v1.CreateKeyspaceRequest
-	27,  // 71: meridian.v1.Admin.ListKeyspaces:input_type -> meridian.v1.ListKeyspacesRequest
-	30,  // 72: meridian.v1.Admin.GetKeyspace:input_type -> meridian.v1.GetKeyspaceRequest
-	20,  // 73: meridian.v1.Admin.SplitPartition:input_type -> meridian.v1.SplitPartitionRequest
-	22,  // 74: meridian.v1.Admin.MergePartition:input_type -> meridian.v1.MergePartitionRequest
-	24,  // 75: meridian.v1.Admin.RecoverPartition:input_type -> meridian.v1.RecoverPartitionRequest
-	34,  // 76: meridian.v1.Admin.ExplainPartition:input_type -> meridian.v1.ExplainPartitionRequest
-	37,  // 77: meridian.v1.Admin.Diagnose:input_type -> meridian.v1.DiagnoseRequest
-	49,  // 78: meridian.v1.Admin.ListUsers:input_type -> meridian.v1.ListUsersRequest
-	51,  // 79: meridian.v1.Admin.SetUser:input_type -> meridian.v1.SetUserRequest
-	40,  // 80: meridian.v1.Admin.DropKeyspace:input_type -> meridian.v1.DropKeyspaceRequest
-	44,  // 81: meridian.v1.Admin.RestoreKeyspace:input_type -> meridian.v1.RestoreKeyspaceRequest
-	42,  // 82: meridian.v1.Admin.PurgeKeyspace:input_type -> meridian.v1.PurgeKeyspaceRequest
-	53,  // 83: meridian.v1.Admin.AlterKeyspace:input_type -> meridian.v1.AlterKeyspaceRequest
-	55,  // 84: meridian.v1.Admin.SetReplicas:input_type -> meridian.v1.SetReplicasRequest
-	56,  // 85: meridian.v1.Admin.SetLeaderZones:input_type -> meridian.v1.SetLeaderZonesRequest
-	59,  // 86: meridian.v1.Admin.SetQuota:input_type -> meridian.v1.SetQuotaRequest
-	61,  // 87: meridian.v1.Admin.ListQuotas:input_type -> meridian.v1.ListQuotasRequest
-	67,  // 88: meridian.v1.Admin.AdvanceEtcd:input_type -> meridian.v1.AdvanceEtcdRequest
-	69,  // 89: meridian.v1.Admin.AdvanceEtcdStore:input_type -> meridian.v1.AdvanceEtcdStoreRequest
-	76,  // 90: meridian.v1.Admin.ListEtcdStores:input_type -> meridian.v1.ListEtcdStoresRequest
-	82,  // 91: meridian.v1.Admin.SetEtcdUser:input_type -> meridian.v1.SetEtcdUserRequest
-	85,  // 92: meridian.v1.Admin.SetEtcdRole:input_type -> meridian.v1.SetEtcdRoleRequest
-	64,  // 93: meridian.v1.Admin.RecoverCluster:input_type -> meridian.v1.RecoverClusterRequest
-	87,  // 94: meridian.v1.Admin.ReportBackup:input_type -> meridian.v1.ReportBackupRequest
-	91,  // 95: meridian.v1.Admin.ReportRestore:input_type -> meridian.v1.ReportRestoreRequest
-	70,  // 96: meridian.v1.Admin.ImportEtcd:input_type -> meridian.v1.ImportEtcdRequest
-	2,   // 97: meridian.v1.Admin.Init:output_type -> meridian.v1.InitReply
-	4,   // 98: meridian.v1.Admin.ClusterStatus:output_type -> meridian.v1.ClusterStatusReply
-	11,  // 99: meridian.v1.Admin.ListNodes:output_type -> meridian.v1.ListNodesReply
-	14,  // 100: meridian.v1.Admin.SetNodeStanding:output_type -> meridian.v1.SetNodeStandingReply
-	16,  // 101: meridian.v1.Admin.ReplaceNode:output_type -> meridian.v1.ReplaceNodeReply
-	8,   // 102: meridian.v1.Admin.RaiseFeatureLevel:output_type -> meridian.v1.RaiseFeatureLevelReply
-	6,   // 103: meridian.v1.Admin.RequireTls:output_type -> meridian.v1.RequireTlsReply
-	19,  // 104: meridian.v1.Admin.CreateKeyspace:output_type -> meridian.v1.CreateKeyspaceReply
-	28,  // 105: meridian.v1.Admin.ListKeyspaces:output_type -> meridian.v1.ListKeyspacesReply
-	31,  // 106: meridian.v1.Admin.GetKeyspace:output_type -> meridian.v1.GetKeyspaceReply
-	21,  // 107: meridian.v1.Admin.SplitPartition:output_type -> meridian.v1.SplitPartitionReply
-	23,  // 108: meridian.v1.Admin.MergePartition:output_type -> meridian.v1.MergePartitionReply
-	25,  // 109: meridian.v1.Admin.RecoverPartition:output_type -> meridian.v1.RecoverPartitionReply
-	35,  // 110: meridian.v1.Admin.ExplainPartition:output_type -> meridian.v1.ExplainPartitionReply
-	38,  // 111: meridian.v1.Admin.Diagnose:output_type -> meridian.v1.DiagnoseReply
-	50,  // 112: meridian.v1.Admin.ListUsers:output_type -> meridian.v1.ListUsersReply
-	52,  // 113: meridian.v1.Admin.SetUser:output_type -> meridian.v1.SetUserReply
-	41,  // 114: meridian.v1.Admin.DropKeyspace:output_type -> meridian.v1.DropKeyspaceReply
-	45,  // 115: meridian.v1.Admin.RestoreKeyspace:output_type -> meridian.v1.RestoreKeyspaceReply
-	43,  // 116: meridian.v1.Admin.PurgeKeyspace:output_type -> meridian.v1.PurgeKeyspaceReply
-	54,  // 117: meridian.v1.Admin.AlterKeyspace:output_type -> meridian.v1.AlterKeyspaceReply
-	58,  // 118: meridian.v1.Admin.SetReplicas:output_type -> meridian.v1.SetReplicasReply
-	57,  // 119: meridian.v1.Admin.SetLeaderZones:output_type -> meridian.v1.SetLeaderZonesReply
-	60,  // 120: meridian.v1.Admin.SetQuota:output_type -> meridian.v1.SetQuotaReply
-	62,  // 121: meridian.v1.Admin.ListQuotas:output_type -> meridian.v1.ListQuotasReply
-	68,  // 122: meridian.v1.Admin.AdvanceEtcd:output_type -> meridian.v1.AdvanceEtcdReply
-	68,  // 123: meridian.v1.Admin.AdvanceEtcdStore:output_type -> meridian.v1.AdvanceEtcdReply
-	77,  // 124: meridian.v1.Admin.ListEtcdStores:output_type -> meridian.v1.ListEtcdStoresReply
-	52,  // 125: meridian.v1.Admin.SetEtcdUser:output_type -> meridian.v1.SetUserReply
-	52,  // 126: meridian.v1.Admin.SetEtcdRole:output_type -> meridian.v1.SetUserReply
-	65,  // 127: meridian.v1.Admin.RecoverCluster:output_type -> meridian.v1.RecoverClusterReply
-	88,  // 128: meridian.v1.Admin.ReportBackup:output_type -> meridian.v1.ReportBackupReply
-	94,  // 129: meridian.v1.Admin.ReportRestore:output_type -> meridian.v1.ReportRestoreReply
-	75,  // 130: meridian.v1.Admin.ImportEtcd:output_type -> meridian.v1.ImportEtcdReply
-	97,  // [97:131] is the sub-list for method output_type
-	63,  // [63:97] is the sub-list for method input_type
-	63,  // [63:63] is the sub-list for extension type_name
-	63,  // [63:63] is the sub-list for extension extendee
-	0,   // [0:63] is the sub-list for field type_name
+	100, // 6: meridian.v1.NodeStatus.node:type_name -> meridian.v1.Node
+	13,  // 7: meridian.v1.NodeStatus.memory:type_name -> meridian.v1.NodeMemory
+	101, // 8: meridian.v1.SetNodeStandingRequest.standing:type_name -> meridian.v1.NodeStanding
+	101, // 9: meridian.v1.SetNodeStandingReply.standing:type_name -> meridian.v1.NodeStanding
+	18,  // 10: meridian.v1.SetNodeStandingReply.refused:type_name -> meridian.v1.NodeBlocker
+	18,  // 11: meridian.v1.SetNodeStandingReply.waiting:type_name -> meridian.v1.NodeBlocker
+	101, // 12: meridian.v1.ReplaceNodeReply.standing:type_name -> meridian.v1.NodeStanding
+	18,  // 13: meridian.v1.ReplaceNodeReply.refused:type_name -> meridian.v1.NodeBlocker
+	102, // 14: meridian.v1.CreateKeyspaceRequest.keys:type_name -> meridian.v1.KeyKind
+	103, // 15: meridian.v1.CreateKeyspaceRequest.layout:type_name -> meridian.v1.Layout
+	104, // 16: meridian.v1.CreateKeyspaceReply.keyspace:type_name -> meridian.v1.Keyspace
+	27,  // 17: meridian.v1.RecoverPartitionReply.replicas:type_name -> meridian.v1.SurveyedReplica
+	104, // 18: meridian.v1.ListKeyspacesReply.keyspaces:type_name -> meridian.v1.Keyspace
+	30,  // 19: meridian.v1.ListKeyspacesReply.dropped:type_name -> meridian.v1.DroppedKeyspace
+	91,  // 20: meridian.v1.ListKeyspacesReply.incomplete:type_name -> meridian.v1.IncompleteKeyspace
+	104, // 21: meridian.v1.DroppedKeyspace.keyspace:type_name -> meridian.v1.Keyspace
+	104, // 22: meridian.v1.GetKeyspaceReply.keyspace:type_name -> meridian.v1.Keyspace
+	105, // 23: meridian.v1.GetKeyspaceReply.partitions:type_name -> meridian.v1.Partition
+	33,  // 24: meridian.v1.GetKeyspaceReply.statuses:type_name -> meridian.v1.PartitionStatus
+	34,  // 25: meridian.v1.PartitionStatus.load:type_name -> meridian.v1.PartitionLoad
+	105, // 26: meridian.v1.ExplainPartitionReply.partition:type_name -> meridian.v1.Partition
+	33,  // 27: meridian.v1.ExplainPartitionReply.status:type_name -> meridian.v1.PartitionStatus
+	37,  // 28: meridian.v1.ExplainPartitionReply.decisions:type_name -> meridian.v1.Decision
+	40,  // 29: meridian.v1.DiagnoseReply.findings:type_name -> meridian.v1.Finding
+	104, // 30: meridian.v1.RestoreKeyspaceReply.keyspace:type_name -> meridian.v1.Keyspace
+	48,  // 31: meridian.v1.User.grants:type_name -> meridian.v1.Grant
+	49,  // 32: meridian.v1.User.tokens:type_name -> meridian.v1.UserToken
+	0,   // 33: meridian.v1.Grant.right:type_name -> meridian.v1.Right
+	47,  // 34: meridian.v1.ListUsersReply.users:type_name -> meridian.v1.User
+	96,  // 35: meridian.v1.ListUsersReply.etcd_users:type_name -> meridian.v1.ListUsersReply.EtcdUsersEntry
+	97,  // 36: meridian.v1.ListUsersReply.etcd_roles:type_name -> meridian.v1.ListUsersReply.EtcdRolesEntry
+	47,  // 37: meridian.v1.SetUserRequest.user:type_name -> meridian.v1.User
+	104, // 38: meridian.v1.AlterKeyspaceReply.keyspace:type_name -> meridian.v1.Keyspace
+	104, // 39: meridian.v1.SetLeaderZonesReply.keyspace:type_name -> meridian.v1.Keyspace
+	104, // 40: meridian.v1.SetReplicasReply.keyspace:type_name -> meridian.v1.Keyspace
+	64,  // 41: meridian.v1.SetQuotaReply.quota:type_name -> meridian.v1.Quota
+	64,  // 42: meridian.v1.ListQuotasReply.quotas:type_name -> meridian.v1.Quota
+	67,  // 43: meridian.v1.RecoverClusterReply.keyspaces:type_name -> meridian.v1.KeptKeyspace
+	72,  // 44: meridian.v1.ImportEtcdRequest.begins:type_name -> meridian.v1.ImportEtcdBegin
+	73,  // 45: meridian.v1.ImportEtcdRequest.batch:type_name -> meridian.v1.ImportEtcdBatch
+	74,  // 46: meridian.v1.ImportEtcdBatch.keys:type_name -> meridian.v1.ImportEtcdKey
+	75,  // 47: meridian.v1.ImportEtcdBatch.leases:type_name -> meridian.v1.ImportEtcdLeases
+	98,  // 48: meridian.v1.ImportEtcdLeases.ttls:type_name -> meridian.v1.ImportEtcdLeases.TtlsEntry
+	79,  // 49: meridian.v1.ListEtcdStoresReply.stores:type_name -> meridian.v1.EtcdStore
+	80,  // 50: meridian.v1.EtcdStore.figures:type_name -> meridian.v1.EtcdFigures
+	82,  // 51: meridian.v1.EtcdUser.common_names:type_name -> meridian.v1.CommonNames
+	52,  // 52: meridian.v1.SetEtcdUserRequest.change:type_name -> meridian.v1.SetUserRequest
+	81,  // 53: meridian.v1.SetEtcdUserRequest.etcd:type_name -> meridian.v1.EtcdUser
+	85,  // 54: meridian.v1.EtcdRole.permissions:type_name -> meridian.v1.EtcdPermission
+	0,   // 55: meridian.v1.EtcdPermission.right:type_name -> meridian.v1.Right
+	84,  // 56: meridian.v1.SetEtcdRoleRequest.role:type_name -> meridian.v1.EtcdRole
+	90,  // 57: meridian.v1.IncompleteKeyspace.parts:type_name -> meridian.v1.KeyspacePart
+	90,  // 58: meridian.v1.ReportRestoreRequest.part:type_name -> meridian.v1.KeyspacePart
+	93,  // 59: meridian.v1.ReportRestoreRequest.begins:type_name -> meridian.v1.RestoreBegin
+	94,  // 60: meridian.v1.ReportRestoreRequest.ended:type_name -> meridian.v1.RestoreEnd
+	90,  // 61: meridian.v1.RestoreEnd.lost:type_name -> meridian.v1.KeyspacePart
+	81,  // 62: meridian.v1.ListUsersReply.EtcdUsersEntry.value:type_name -> meridian.v1.EtcdUser
+	84,  // 63: meridian.v1.ListUsersReply.EtcdRolesEntry.value:type_name -> meridian.v1.EtcdRole
+	1,   // 64: meridian.v1.Admin.Init:input_type -> meridian.v1.InitRequest
+	3,   // 65: meridian.v1.Admin.ClusterStatus:input_type -> meridian.v1.ClusterStatusRequest
+	10,  // 66: meridian.v1.Admin.ListNodes:input_type -> meridian.v1.ListNodesRequest
+	14,  // 67: meridian.v1.Admin.SetNodeStanding:input_type -> meridian.v1.SetNodeStandingRequest
+	16,  // 68: meridian.v1.Admin.ReplaceNode:input_type -> meridian.v1.ReplaceNodeRequest
+	7,   // 69: meridian.v1.Admin.RaiseFeatureLevel:input_type -> meridian.v1.RaiseFeatureLevelRequest
+	5,   // 70: meridian.v1.Admin.RequireTls:input_type -> meridian.v1.RequireTlsRequest
+	19,  // 71: meridian.v1.Admin.CreateKeyspace:input_type -> meridian.v1.CreateKeyspaceRequest
+	28,  // 72: meridian.v1.Admin.ListKeyspaces:input_type -> meridian.v1.ListKeyspacesRequest
+	31,  // 73: meridian.v1.Admin.GetKeyspace:input_type -> meridian.v1.GetKeyspaceRequest
+	21,  // 74: meridian.v1.Admin.SplitPartition:input_type -> meridian.v1.SplitPartitionRequest
+	23,  // 75: meridian.v1.Admin.MergePartition:input_type -> meridian.v1.MergePartitionRequest
+	25,  // 76: meridian.v1.Admin.RecoverPartition:input_type -> meridian.v1.RecoverPartitionRequest
+	35,  // 77: meridian.v1.Admin.ExplainPartition:input_type -> meridian.v1.ExplainPartitionRequest
+	38,  // 78: meridian.v1.Admin.Diagnose:input_type -> meridian.v1.DiagnoseRequest
+	50,  // 79: meridian.v1.Admin.ListUsers:input_type -> meridian.v1.ListUsersRequest
+	52,  // 80: meridian.v1.Admin.SetUser:input_type -> meridian.v1.SetUserRequest
+	41,  // 81: meridian.v1.Admin.DropKeyspace:input_type -> meridian.v1.DropKeyspaceRequest
+	45,  // 82: meridian.v1.Admin.RestoreKeyspace:input_type -> meridian.v1.RestoreKeyspaceRequest
+	43,  // 83: meridian.v1.Admin.PurgeKeyspace:input_type -> meridian.v1.PurgeKeyspaceRequest
+	54,  // 84: meridian.v1.Admin.AlterKeyspace:input_type -> meridian.v1.AlterKeyspaceRequest
+	56,  // 85: meridian.v1.Admin.SetReplicas:input_type -> meridian.v1.SetReplicasRequest
+	57,  // 86: meridian.v1.Admin.SetLeaderZones:input_type -> meridian.v1.SetLeaderZonesRequest
+	60,  // 87: meridian.v1.Admin.SetQuota:input_type -> meridian.v1.SetQuotaRequest
+	62,  // 88: meridian.v1.Admin.ListQuotas:input_type -> meridian.v1.ListQuotasRequest
+	68,  // 89: meridian.v1.Admin.AdvanceEtcd:input_type -> meridian.v1.AdvanceEtcdRequest
+	70,  // 90: meridian.v1.Admin.AdvanceEtcdStore:input_type -> meridian.v1.AdvanceEtcdStoreRequest
+	77,  // 91: meridian.v1.Admin.ListEtcdStores:input_type -> meridian.v1.ListEtcdStoresRequest
+	83,  // 92: meridian.v1.Admin.SetEtcdUser:input_type -> meridian.v1.SetEtcdUserRequest
+	86,  // 93: meridian.v1.Admin.SetEtcdRole:input_type -> meridian.v1.SetEtcdRoleRequest
+	65,  // 94: meridian.v1.Admin.RecoverCluster:input_type -> meridian.v1.RecoverClusterRequest
+	88,  // 95: meridian.v1.Admin.ReportBackup:input_type -> meridian.v1.ReportBackupRequest
+	92,  // 96: meridian.v1.Admin.ReportRestore:input_type -> meridian.v1.ReportRestoreRequest
+	71,  // 97: meridian.v1.Admin.ImportEtcd:input_type -> meridian.v1.ImportEtcdRequest
+	2,   // 98: meridian.v1.Admin.Init:output_type -> meridian.v1.InitReply
+	4,   // 99: meridian.v1.Admin.ClusterStatus:output_type -> meridian.v1.ClusterStatusReply
+	11,  // 100: meridian.v1.Admin.ListNodes:output_type -> meridian.v1.ListNodesReply
+	15,  // 101: meridian.v1.Admin.SetNodeStanding:output_type -> meridian.v1.SetNodeStandingReply
+	17,  // 102: meridian.v1.Admin.ReplaceNode:output_type -> meridian.v1.ReplaceNodeReply
+	8,   // 103: meridian.v1.Admin.RaiseFeatureLevel:output_type -> meridian.v1.RaiseFeatureLevelReply
+	6,   // 104: meridian.v1.Admin.RequireTls:output_type -> meridian.v1.RequireTlsReply
+	20,  // 105: meridian.v1.Admin.CreateKeyspace:output_type -> meridian.v1.CreateKeyspaceReply
+	29,  // 106: meridian.v1.Admin.ListKeyspaces:output_type -> meridian.v1.ListKeyspacesReply
+	32,  // 107: meridian.v1.Admin.GetKeyspace:output_type -> meridian.v1.GetKeyspaceReply
+	22,  // 108: meridian.v1.Admin.SplitPartition:output_type -> meridian.v1.SplitPartitionReply
+	24,  // 109: meridian.v1.Admin.MergePartition:output_type -> meridian.v1.MergePartitionReply
+	26,  // 110: meridian.v1.Admin.RecoverPartition:output_type -> meridian.v1.RecoverPartitionReply
+	36,  // 111: meridian.v1.Admin.ExplainPartition:output_type -> meridian.v1.ExplainPartitionReply
+	39,  // 112: meridian.v1.Admin.Diagnose:output_type -> meridian.v1.DiagnoseReply
+	51,  // 113: meridian.v1.Admin.ListUsers:output_type -> meridian.v1.ListUsersReply
+	53,  // 114: meridian.v1.Admin.SetUser:output_type -> meridian.v1.SetUserReply
+	42,  // 115: meridian.v1.Admin.DropKeyspace:output_type -> meridian.v1.DropKeyspaceReply
+	46,  // 116: meridian.v1.Admin.RestoreKeyspace:output_type -> meridian.v1.RestoreKeyspaceReply
+	44,  // 117: meridian.v1.Admin.PurgeKeyspace:output_type -> meridian.v1.PurgeKeyspaceReply
+	55,  // 118: meridian.v1.Admin.AlterKeyspace:output_type -> meridian.v1.AlterKeyspaceReply
+	59,  // 119: meridian.v1.Admin.SetReplicas:output_type -> meridian.v1.SetReplicasReply
+	58,  // 120: meridian.v1.Admin.SetLeaderZones:output_type -> meridian.v1.SetLeaderZonesReply
+	61,  // 121: meridian.v1.Admin.SetQuota:output_type -> meridian.v1.SetQuotaReply
+	63,  // 122: meridian.v1.Admin.ListQuotas:output_type -> meridian.v1.ListQuotasReply
+	69,  // 123: meridian.v1.Admin.AdvanceEtcd:output_type -> meridian.v1.AdvanceEtcdReply
+	69,  // 124: meridian.v1.Admin.AdvanceEtcdStore:output_type -> meridian.v1.AdvanceEtcdReply
+	78,  // 125: meridian.v1.Admin.ListEtcdStores:output_type -> meridian.v1.ListEtcdStoresReply
+	53,  // 126: meridian.v1.Admin.SetEtcdUser:output_type -> meridian.v1.SetUserReply
+	53,  // 127: meridian.v1.Admin.SetEtcdRole:output_type -> meridian.v1.SetUserReply
+	66,  // 128: meridian.v1.Admin.RecoverCluster:output_type -> meridian.v1.RecoverClusterReply
+	89,  // 129: meridian.v1.Admin.ReportBackup:output_type -> meridian.v1.ReportBackupReply
+	95,  // 130: meridian.v1.Admin.ReportRestore:output_type -> meridian.v1.ReportRestoreReply
+	76,  // 131: meridian.v1.Admin.ImportEtcd:output_type -> meridian.v1.ImportEtcdReply
+	98,  // [98:132] is the sub-list for method output_type
+	64,  // [64:98] is the sub-list for method input_type
+	64,  // [64:64] is the sub-list for extension type_name
+	64,  // [64:64] is the sub-list for extension extendee
+	0,   // [0:64] is the sub-list for field type_name
 }
 
 func init() { file_meridian_v1_admin_proto_init() }
@@ -7185,18 +7310,18 @@ func file_meridian_v1_admin_proto_init() {
 	file_meridian_v1_types_proto_init()
 	file_meridian_v1_topology_proto_init()
 	file_meridian_v1_admin_proto_msgTypes[11].OneofWrappers = []any{}
-	file_meridian_v1_admin_proto_msgTypes[25].OneofWrappers = []any{}
-	file_meridian_v1_admin_proto_msgTypes[31].OneofWrappers = []any{}
-	file_meridian_v1_admin_proto_msgTypes[52].OneofWrappers = []any{}
-	file_meridian_v1_admin_proto_msgTypes[58].OneofWrappers = []any{}
-	file_meridian_v1_admin_proto_msgTypes[86].OneofWrappers = []any{}
+	file_meridian_v1_admin_proto_msgTypes[26].OneofWrappers = []any{}
+	file_meridian_v1_admin_proto_msgTypes[32].OneofWrappers = []any{}
+	file_meridian_v1_admin_proto_msgTypes[53].OneofWrappers = []any{}
+	file_meridian_v1_admin_proto_msgTypes[59].OneofWrappers = []any{}
+	file_meridian_v1_admin_proto_msgTypes[87].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_meridian_v1_admin_proto_rawDesc), len(file_meridian_v1_admin_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   97,
+			NumMessages:   98,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -46,6 +46,9 @@ pub(super) struct NodeFigures {
     /// The address of its HTTP port. Left out by nodes before 0.5.
     #[prost(string, tag = "9")]
     pub(super) http: String,
+    /// Left out by nodes before 0.6.
+    #[prost(message, optional, tag = "10")]
+    pub(super) memory: Option<meridian_node::MemoryUse>,
 }
 
 /// The requests of clients.

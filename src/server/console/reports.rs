@@ -179,6 +179,7 @@ fn figures(process: &Process, http: SocketAddr, elapsed: Duration) -> Option<Nod
         elapsed_ms: elapsed.as_millis() as u64,
         syncs: running.syncs.as_ref().map(|syncs| sync(syncs.take())),
         budgets: running.responder.node().budgets().into_iter().map(budget).collect(),
+        memory: Some(running.responder.node().memory_use()),
         certificate_s: process.security.certificates().and_then(|certificates| certificates.expires_in()),
         reads: reads.collect(),
         write_times: running.responder.read_stats().take_writes(),

@@ -336,6 +336,7 @@ fn figures_json(figures: &NodeFigures) -> Value {
     json!({
         "version": figures.version, "syncs": syncs, "certificate_s": figures.certificate_s,
         "budgets": figures.budgets.iter().map(budget).collect::<Vec<_>>(),
+        "memory": figures.memory.map(|uses| uses.by_name()),
     })
 }
 

@@ -161,6 +161,28 @@ class NodeStatus:
     #: Round trip from the answering node to this one, in microseconds. Left out for the answering
     #: node itself, and for nodes that it does not hear.
     round_trip_us: int | None
+    #: Left out for nodes that the answering node does not hear, and for releases before 0.6.
+    memory: NodeMemory | None
+
+
+@dataclass(frozen=True)
+class NodeMemory:
+    """What the memory of a node is used for."""
+
+    #: Rows with their indexes.
+    rows_bytes: int
+    #: Replaced rows, for watches and reads of the past.
+    history_bytes: int
+    #: Answers that are remembered for retries.
+    sessions_bytes: int
+    #: Log entries that are in memory.
+    log_bytes: int
+    #: The rest of the process. 0 if that cannot be measured.
+    other_bytes: int
+    #: How much of the limit is used. The node is full when this reaches the limit.
+    used_bytes: int
+    #: The setting `memory.bytes_max`. 0: no limit.
+    limit_bytes: int
 
 
 @dataclass(frozen=True)

@@ -110,6 +110,14 @@ pub async fn run(command: &Command, options: &Options, output: &mut Output) -> R
     }
 }
 
+fn memory_json(memory: v1::NodeMemory) -> Value {
+    json!({
+        "rows_bytes": memory.rows_bytes, "history_bytes": memory.history_bytes, "sessions_bytes": memory.sessions_bytes,
+        "log_bytes": memory.log_bytes, "other_bytes": memory.other_bytes, "used_bytes": memory.used_bytes,
+        "limit_bytes": Some(memory.limit_bytes).filter(|limit| *limit > 0),
+    })
+}
+
 async fn list(remote: &Remote, output: &mut Output) -> Result<(), Failure> {
     let nodes = remote.nodes().await?;
     let has_names = nodes.iter().any(|status| status.node.as_ref().is_some_and(|node| !node.name.is_empty()));
@@ -121,6 +129,7 @@ async fn list(remote: &Remote, output: &mut Output) -> Result<(), Failure> {
             object["leaders"] = status.leaders.into();
             object["round_trip_us"] = status.round_trip_us.into();
             object["release"] = Some(&*status.release).filter(|release| !release.is_empty()).into();
+            object["memory"] = status.memory.map(memory_json).into();
             output.json(&object)
         }),
         Format::Plain => nodes.into_iter().try_for_each(|(node, _)| output.line(&node.address)),

@@ -7,6 +7,9 @@ const BUDGETS = { node_writes: 'writes that wait', node_bytes: 'of waiting write
 /** A budget is shown when a quarter of it is used. */
 const matters = ({ name, used, limit }) => BUDGETS[name] && limit > 0 && used >= limit / 4;
 
+/** What the memory is used for. Nodes before 0.6 do not tell. */
+const uses = (memory) => (memory ?? []).filter(([, used]) => used > 0).map(([name, used]) => `${name} ${bytes(used)}`).join(', ');
+
 function certificate(seconds) {
   if (seconds === null || seconds === undefined) return html`<span class="dim">none</span>`;
   const days = Math.floor(seconds / 86400);
@@ -45,7 +48,8 @@ export function Nodes({ overview }) {
         : html`${budget(node, 'disk') && html`<${Used} ...${budget(node, 'disk')} text=${bytes} /><br />`}
           <span class="dim whole">${syncs.count ? `sync ${micros(syncs.mean_us)}, longest ${micros(syncs.longest_us)}` : 'no writes'}</span>`))],
       ['Memory', shown((_, node) => html`<${Used} ...${budget(node, 'memory')} text=${bytes} />${node.figures.budgets.filter(matters).map((one) => html`<div class="warn">
-        <${Used} ...${one} text=${one.name === 'node_writes' ? (count) => count.toLocaleString('en') : bytes} /> ${BUDGETS[one.name]}</div>`)}`)],
+        <${Used} ...${one} text=${one.name === 'node_writes' ? (count) => count.toLocaleString('en') : bytes} /> ${BUDGETS[one.name]}</div>`)}
+        <div class="dim">${uses(node.figures.memory)}</div>`)],
       ['Round trip', (node) => micros(node.round_trip_us), 'number'],
       ['Leads', (node) => node.leaders, 'number'],
       ['Replicas', (node) => node.replicas, 'number'],
