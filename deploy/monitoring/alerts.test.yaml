@@ -96,3 +96,29 @@ tests:
     promql_expr_test:
       - { eval_time: 5m, expr: *found, exp_samples: [{ labels: '{alertname="MeridianClientCertificateExpires"}', value: 1 }] }
       - { eval_time: 10m, expr: *found, exp_samples: [] }
+
+  - name: n1 becomes full; n2 has no limit, is killed again and again, and then does not answer
+    interval: 1m
+    input_series:
+      - { series: 'meridian_admission_used{instance="n1", budget="memory"}', values: 50 100x12 }
+      - { series: 'meridian_admission_limit{instance="n1", budget="memory"}', values: 100x12 }
+      - { series: 'meridian_admission_used{instance="n2", budget="memory"}', values: 100x12 }
+      - { series: 'meridian_admission_limit{instance="n2", budget="memory"}', values: 0x12 }
+      - { series: 'meridian_host_fault{instance="n2", kind="unclean_starts"}', values: 0x7 1 stale }
+    alert_rule_test:
+      - { eval_time: 0m, alertname: MeridianMemoryFull }
+      - { eval_time: 0m, alertname: MeridianUncleanStarts }
+      - eval_time: 10m
+        alertname: MeridianMemoryFull
+        exp_alerts:
+          - exp_labels: { severity: critical, instance: n1, budget: memory }
+            exp_annotations:
+              summary: "The memory of n1 is full: its partitions accept only reads and deletes"
+              description: Delete rows, or add nodes. See "Full memory" in docs/operate/operations.md.
+      - eval_time: 10m
+        alertname: MeridianUncleanStarts
+        exp_alerts:
+          - exp_labels: { severity: critical, instance: n2, kind: unclean_starts }
+            exp_annotations:
+              summary: n2 is killed or crashes again and again
+              description: See "Unclean starts" in docs/operate/host-checks.md.

@@ -25,7 +25,7 @@ groups:
       - alert: MeridianOutage
         expr: >
           max by (kind) (meridian_findings{level=~"outage",
-          kind!~"no_quorum|driver_no_quorum|no_leader|disk_full|hung_disk|files_lost|keyspace_incomplete"}) > 0
+          kind!~"no_quorum|driver_no_quorum|no_leader|memory_full|disk_full|hung_disk|files_lost|keyspace_incomplete"}) > 0
         for: 30s
         labels: { severity: critical }
         annotations:
@@ -101,6 +101,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has used {{ $value | humanizePercentage }} of the memory for rows"
           description: Add nodes, or delete rows. At the limit, only deletes are accepted.
+      - alert: MeridianMemoryFull
+        expr: meridian_admission_used{budget="memory"} >= (meridian_admission_limit{budget="memory"} > 0)
+        for: 30s
+        labels: { severity: critical }
+        annotations:
+          summary: "The memory of {{ $labels.instance }} is full: its partitions accept only reads and deletes"
+          description: Delete rows, or add nodes. See "Full memory" in docs/operate/operations.md.
       - alert: MeridianRequestsRefused
         expr: sum by (instance, budget) (rate(meridian_admission_rejected_total[5m])) > 1
         for: 5m
@@ -230,6 +237,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has slow or failing look-ups of names"
           description: "`meridian cluster doctor` names the cause. See docs/operate/host-checks.md."
+      # Looks back, because the node is gone between its starts.
+      - alert: MeridianUncleanStarts
+        expr: max_over_time(meridian_host_fault{kind="unclean_starts"}[5m]) == 1
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} is killed or crashes again and again"
+          description: See "Unclean starts" in docs/operate/host-checks.md.
       - alert: MeridianMemoryLimit
         expr: meridian_host_fault{kind="memory_limit"} == 1
         for: 5m

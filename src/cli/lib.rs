@@ -39,6 +39,8 @@ use std::process::ExitCode;
 /// How many tasks Tokio runs before it looks at sockets and timers again. With Tokio's default of 61, a loaded node
 /// accepts a tenth fewer plain gRPC puts, because it answers fewer of the requests that arrived together in one write.
 const EVENT_INTERVAL: u32 = 512;
+/// A thread of the blocking pool ends after this time without work. Only then does the allocator get its pages back.
+const IDLE_THREAD_MAX: std::time::Duration = std::time::Duration::from_secs(2);
 
 /// A strongly consistent, distributed, in-memory key-value store with range queries.
 ///
@@ -168,7 +170,11 @@ fn runtime_for(command: &mut Command) -> Result<tokio::runtime::Runtime, Failure
     {
         runtime.worker_threads(threads);
     }
-    Ok(runtime.event_interval(EVENT_INTERVAL).enable_all().build()?)
+    let runtime = runtime.event_interval(EVENT_INTERVAL).thread_keep_alive(IDLE_THREAD_MAX).enable_all().build()?;
+    if matches!(command, Command::Start(_) | Command::Dev(_)) {
+        runtime.spawn(meridian_server::return_freed_memory());
+    }
+    Ok(runtime)
 }
 
 async fn run_and_close(cli: Cli, output: &mut Output) -> Result<(), Failure> {

@@ -109,7 +109,7 @@ pub(crate) async fn upkeep() {
 async fn metrics(State(process): State<Arc<Process>>) -> impl IntoResponse {
     findings::publish(&process).await;
     let handle = meridian_telemetry::install_metrics();
-    ([("content-type", "text/plain; version=0.0.4")], handle.render())
+    ([("content-type", "text/plain; version=0.0.4")], handle.render() + &meridian_telemetry::process::render())
 }
 
 async fn livez(State(process): State<Arc<Process>>) -> (StatusCode, String) {

@@ -56,6 +56,7 @@ pub mod stopped;
 mod topology;
 
 pub use console::calls::etcd_store_json;
+pub use host::allocator::return_freed_memory;
 pub use host::memory::warning as memory_warning;
 pub use meridian_kv::etcd_key_value;
 pub use meridian_placement::{
@@ -65,6 +66,7 @@ pub use meridian_placement::{
 };
 pub use meridian_service::etcd::{Etcd, WatchOptions, elections as etcd_elections, retire_store};
 pub use meridian_service::responder::Responder;
+pub use process::memory::dedicate_process;
 
 use arc_swap::ArcSwapOption;
 use futures_util::future::BoxFuture;
@@ -286,6 +288,7 @@ impl ServerHandle {
             running.responder.node().stop().await;
             let _late = timeout(LAST_ROUND_MAX, self.process.write_last_round(running.owners.clone())).await;
         }
+        let _late = timeout(LAST_ROUND_MAX, host::restarts::note_stop(Arc::clone(&self.process))).await;
         let scope = Arc::clone(&self.process.scope);
         self.kill();
         // The last task that ends releases the data directory.

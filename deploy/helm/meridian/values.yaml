@@ -18,7 +18,7 @@ settings: {}
 # Listen on IPv6. Needed if pods have only IPv6 addresses.
 ipv6: false
 
-# For each node. A node uses up to 80 % of its memory limit for rows.
+# For each node. A node refuses writes when its rows take 80 % of the memory limit, or its process nearly 90 %.
 resources:
   requests:
     cpu: "1"

@@ -25,6 +25,7 @@ impl Kind {
             Self::WildcardCertificate => "a wildcard certificate",
             Self::WildcardsAccepted => "a setting that makes wildcard certificates count as nodes",
             Self::NameLookups => "slow or failing look-ups of names",
+            Self::UncleanStarts => "repeated unclean starts",
             Self::MemoryLimit => "less memory than the settings assume",
             Self::CheckFailed => "a check that cannot be made",
             _ => return None,
@@ -96,6 +97,10 @@ const fn advice(fault: Kind) -> (&'static str, &'static str) {
         Kind::NameLookups => (
             "Check the name servers in /etc/resolv.conf, and the record",
             "Nodes use the last known addresses, but a restarted node knows none",
+        ),
+        Kind::UncleanStarts => (
+            "Look at the end of its earlier logs, and in `journalctl -k` for a kill for lack of memory",
+            "A clean restart ends this warning",
         ),
         Kind::MemoryLimit => (
             "Lower the setting, or give the node more memory",

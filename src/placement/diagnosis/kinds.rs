@@ -150,7 +150,7 @@ kinds! {
         Warning => alert("MeridianFrequentElections", "1m");
 
     /// The memory of nodes is full, so their partitions accept only reads and deletes.
-    MemoryFull = "memory_full", "operations.md#full-memory", Outage => OUTAGE;
+    MemoryFull = "memory_full", "operations.md#full-memory", Outage => alert("MeridianMemoryFull", "30s");
     /// Disks are full. Partitions whose quorum needs them accept only reads and deletes.
     DiskFull = "disk_full", "operations.md#full-disk", Outage | Problem => alert("MeridianDiskFull", "30s");
     /// Little room is left on disks.
@@ -199,6 +199,8 @@ kinds! {
         Warning => alert("MeridianWildcardCertificate", "1h");
     /// The lookup of a node's name has failed, or taken over two seconds, five times in a row.
     NameLookups = "name_lookups", "networks.md#names", Warning => alert("MeridianNameLookups", "2m");
+    /// A node has started three times within half an hour after a kill or a crash.
+    UncleanStarts = "unclean_starts", "host-checks.md#unclean-starts", Warning => alert("MeridianUncleanStarts", "0s");
     /// A node has less memory than `memory.bytes_max`.
     MemoryLimit = "memory_limit", "capacity.md#capacity", Warning => alert("MeridianMemoryLimit", "5m");
     /// A check cannot be made. Let the node read `/proc` and its control group, or reissue a CA of X.509 version 1 as version 3.

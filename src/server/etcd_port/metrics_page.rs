@@ -5,6 +5,7 @@ use super::calls::Admitted;
 use meridian_etcd::Fault;
 use meridian_placement::ETCD_KEYSPACE;
 use meridian_service::etcd::Lane;
+use meridian_telemetry::{PROCESS_RESIDENT_MEMORY_BYTES, process::Status};
 use tokio::time::Instant;
 
 /// The members report all their stores for a page, so it counts as a request of this size.
@@ -35,13 +36,6 @@ pub(super) async fn text(call: Result<Admitted, Fault>) -> Result<String, Fault>
     }
     let named = gauges.into_iter().map(|(name, value)| (format!("etcd_{name}"), value));
     // `etcdctl check datascale` needs this one.
-    let resident = resident_bytes().map(|bytes| ("process_resident_memory_bytes".to_owned(), bytes));
+    let resident = Status::now().map(|status| (PROCESS_RESIDENT_MEMORY_BYTES.to_owned(), status.resident_bytes));
     Ok(named.chain(resident).map(|(name, value)| format!("# TYPE {name} gauge\n{name} {value}\n")).collect())
-}
-
-/// The memory of this process. `None` on systems other than Linux.
-fn resident_bytes() -> Option<u64> {
-    let status = std::fs::read_to_string("/proc/self/status").ok()?;
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
-    line.trim().strip_suffix("kB")?.trim().parse::<u64>().ok()?.checked_mul(1024)
 }

@@ -19,6 +19,8 @@ pub(super) fn look() -> Option<(Kind, String)> {
     };
     metrics::gauge!(telemetry::OPEN_FILES).set(open as f64);
     metrics::gauge!(telemetry::OPEN_FILES_LIMIT).set(limit as f64);
+    metrics::gauge!(telemetry::PROCESS_OPEN_FDS).set(open as f64);
+    metrics::gauge!(telemetry::PROCESS_MAX_FDS).set(limit as f64);
     let levels = [(Kind::DescriptorsUsedUp, clients), (Kind::DescriptorsLow, clients - clients / 5)];
     let (fault, least) = levels.into_iter().find(|(_, least)| open >= *least)?;
     Some((fault, format!("{least} or more of {limit} open files are in use")))

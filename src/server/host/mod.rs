@@ -5,11 +5,13 @@
 //!
 //! Invariant: a check that cannot be made is a fault.
 
+pub(crate) mod allocator;
 mod certificates;
 pub(crate) mod clients;
 mod descriptors;
 pub(crate) mod memory;
 mod names;
+pub(crate) mod restarts;
 
 use crate::Process;
 use meridian_placement::diagnosis::Kind;
@@ -37,12 +39,15 @@ pub(crate) async fn run(process: Arc<Process>) {
     let mut certificates = certificates::Check::default();
     let mut memory = memory::Check::new(process.budgets);
     let mut names = names::Check::default();
+    let mut restarts = restarts::Check::default();
     loop {
         let mut faults = certificates.look(&process).await;
         let Ok(node) = process.running().map(|running| Arc::clone(running.responder.node())) else {
             sleep(WAIT_EVERY).await;
             continue;
         };
+        node.measure_process(crate::process::memory::meter(&process.config));
+        faults.extend(restarts.look(&process, node.clock().wall_ms()).await);
         let began = Instant::now();
         faults.extend(blocking(descriptors::look).await.unwrap_or_else(|why| Some((Kind::CheckFailed, why))));
         let pause = (PAUSE_FACTOR * began.elapsed()).clamp(CHECK_EVERY, CHECK_EVERY_MAX);

@@ -1,19 +1,43 @@
-//! Finds out how much memory this process may use.
+//! Finds out how much memory this process may use, and how much it uses.
 //!
 //! The limit is the memory of the machine, or less if the process belongs to a control group (cgroup) with a limit, as
 //! in a container. Linux has two versions of control groups, and a process can belong to a group of each.
 //! `/proc/self/cgroup` names the groups, and `/proc/self/mountinfo` says where their files are. The limits of parent
 //! groups count as well.
 
+use meridian_node::{
+    Meter,
+    config::{NodeConfig, Storage},
+};
+use meridian_telemetry::process::Status;
 use std::{
     fs, io,
     path::{Component, Path, PathBuf},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
 };
 
 /// Files with the limits of a group, by version. Above `memory.high` the kernel slows the processes of a group down so
 /// much that a node is of no use. So this limit counts like `memory.max`, above which the kernel kills them.
 const LIMITS_V1: &[&str] = &["memory.limit_in_bytes"];
 const LIMITS_V2: &[&str] = &["memory.max", "memory.high"];
+
+static IS_DEDICATED: AtomicBool = AtomicBool::new(false);
+
+/// Says that this process runs one node and nothing else. `memory.bytes_max` then limits the whole process.
+pub fn dedicate_process() {
+    IS_DEDICATED.store(true, Ordering::Relaxed);
+}
+
+/// Measures this process for a node with these settings. Without a data directory, its files are in the process too.
+pub(crate) fn meter(config: &NodeConfig) -> Meter {
+    Meter {
+        read: Arc::new(|| Some(Status::now()?.anonymous_bytes)),
+        is_alone: IS_DEDICATED.load(Ordering::Relaxed) && config.storage == Storage::Disk,
+    }
+}
 
 /// The memory that the process may use, in bytes. `None`: not known. `root` is the root directory of the machine's
 /// files.

@@ -175,6 +175,7 @@ pub async fn run(mut args: Start, output: &mut Output) -> Result<(), Failure> {
     telemetry::log_panics();
     meridian_base::invariant::stop_with(stop_node);
     prepare_process();
+    server::dedicate_process();
     let is_warning_wanted = !config.insecure;
     if let Some(endpoint) = &config.otlp_endpoint {
         let instance = if config.name.is_empty() { config.advertised_at(config.listen) } else { config.name.clone() };
