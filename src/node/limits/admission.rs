@@ -433,7 +433,8 @@ impl WritePermit {
                  and the rest of the process {other}, and {limit} is its limit"
             ),
         };
-        let message = format!("{what}: delete rows, add nodes or raise memory.bytes_max; deletes and reads go on");
+        let advice = guard.uses().advice();
+        let message = format!("{what}: {advice}; deletes and reads go on");
         let limit = if limit == 0 { u64::MAX } else { limit };
         let refused = Refused { budget: "memory", message: String::new(), limit, used };
         Err(refused.error(ErrorKind::MemoryFull, message).retry_after(RETRY_FULL_MS))

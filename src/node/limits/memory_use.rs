@@ -27,6 +27,19 @@ pub struct MemoryUse {
 }
 
 impl MemoryUse {
+    /// What helps if the memory is full.
+    pub(crate) const fn advice(&self) -> &'static str {
+        let noticeable = self.used / 100;
+        if self.sessions > self.rows && self.sessions > noticeable {
+            "remembered answers go about an hour after their client's last write, or when it is closed; wait, or raise \
+             memory.bytes_max"
+        } else if self.rows > noticeable {
+            "delete rows, add nodes or raise memory.bytes_max"
+        } else {
+            "add nodes or raise memory.bytes_max"
+        }
+    }
+
     /// Each use with its name in the metrics and the console.
     #[must_use]
     pub const fn by_name(&self) -> [(&'static str, u64); 5] {

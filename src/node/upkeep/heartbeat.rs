@@ -2,14 +2,16 @@
 //! what it stores.
 
 use super::{
+    census::{Census, Figures},
     dropped::Purger,
     followers::Followers,
     memory, news,
     pings::{self, Partners},
+    retention,
     symptoms::Symptoms,
 };
 use crate::{
-    Node,
+    Node, Partition,
     clock::hlc::AHEAD_MS_MAX,
     disk::FullMembers,
     health,
@@ -47,6 +49,7 @@ pub(crate) async fn run(node: Weak<Node>) {
     let mut ticks = interval(PING_EVERY);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let (mut beats, mut partners) = (0_u64, Partners::default());
+    let mut census = Census::default();
     let mut followers = Followers::default();
     let mut memory = memory::Watch::default();
     let mut was_wrong = false;
@@ -62,13 +65,17 @@ pub(crate) async fn run(node: Weak<Node>) {
         let Some(this) = node.upgrade() else { return };
         let map = this.routing.map();
         partners.follow(&this, &map);
-        memory.look(&this);
-        watch_others(&this, &map, &partners.nodes, &mut followers);
+        let examined = census.take(&this, map.version());
+        memory.look(&this, &census, &examined);
+        retention::release_unused(&examined);
+        retention::follow_settings(&map, &examined);
+        watch_followers(&this, &examined, &mut followers);
+        watch_others(&this, &map, &partners.nodes, &followers, &census);
         this.replicas.raft.note_absent(partners.nodes.iter().copied().filter(|id| !this.liveness.is_alive(*id)));
         symptoms.look(&this, &partners.nodes);
         full_members.look(&this, &followers.behind());
         purger.look(&this, &map);
-        pings::send(&this, &map, &measure_quotas(&this, &map));
+        pings::send(&this, &map, &measure_quotas(&this, &map, &census));
         news::post(&this, &map);
         if this.feature_level().is_at_least(Level::SECOND) {
             // Without a map, it does not know yet whether there are others.
@@ -94,7 +101,7 @@ pub(crate) async fn run(node: Weak<Node>) {
             }
         }
         alive_before = alive_now;
-        publish_metrics(&this);
+        publish_metrics(&this, &census);
         if beats.is_multiple_of(CLOCK_EVERY_PINGS) {
             let is_wrong = publish_clock(&this, &partners.nodes);
             warn_once(&mut was_wrong, is_wrong, "the wall clock differs much from those of the other nodes");
@@ -110,8 +117,8 @@ fn warn_once(was: &mut bool, is: bool, message: &str) {
     *was = is;
 }
 
-/// Looks which nodes are in contact, and whether the members of the groups that this node leads keep up.
-fn watch_others(node: &Node, map: &placement::Map, others: &BTreeSet<NodeId>, followers: &mut Followers) {
+/// Looks whether the members of the groups that this node leads keep up.
+fn watch_followers(node: &Node, examined: &[Arc<Partition>], followers: &mut Followers) {
     /// Returns the number of entries that a replica lacks at most.
     fn note<M: Machine>(node: &Node, followers: &mut Followers, group: &Group<M>) -> u64 {
         let status = (group.is_leader() && !group.is_asleep()).then(|| group.status());
@@ -119,16 +126,20 @@ fn watch_others(node: &Node, map: &placement::Map, others: &BTreeSet<NodeId>, fo
         status.and_then(|status| status.lag.into_values().max()).unwrap_or(0)
     }
     followers.retain(|id| if id == DRIVER { node.driver_group().is_some() } else { node.partition(id).is_some() });
-    let lags = node.partitions().into_iter().map(|partition| note(node, followers, partition.group()));
+    let lags = examined.iter().map(|partition| note(node, followers, partition.group()));
     metrics::gauge!(telemetry::RAFT_LOG_LAG_ENTRIES).set(lags.max().unwrap_or(0) as f64);
     if let Some(driver) = node.driver_group() {
         note(node, followers, &driver);
     }
+}
+
+/// Looks which nodes are in contact, and updates the condition of this one.
+fn watch_others(node: &Node, map: &placement::Map, others: &BTreeSet<NodeId>, followers: &Followers, census: &Census) {
     let mut unheard: Vec<NodeId> = others.iter().copied().filter(|id| node.liveness.is_silent(*id)).collect();
     let may_miss_more = node.needs_news() || node.is_large() && unheard.len() > UNHEARD_IN_LARGE_MAX;
     unheard.truncate(if may_miss_more { UNHEARD_IN_LARGE_MAX } else { usize::MAX });
     node.note_unreached(others);
-    let ahead = partitions_ahead(node);
+    let ahead = partitions_ahead(node, census);
     node.conditions.update(|own| {
         own.ahead = ahead;
         own.is_stopping = Some(node.hands_over());
@@ -139,12 +150,11 @@ fn watch_others(node: &Node, map: &placement::Map, others: &BTreeSet<NodeId>, fo
 }
 
 /// The partitions that this node leads and whose versions lie in the future for any node, the latest first.
-fn partitions_ahead(node: &Node) -> Vec<PartitionAhead> {
+fn partitions_ahead(node: &Node, census: &Census) -> Vec<PartitionAhead> {
     let wall_ms = node.time.median_wall_ms();
     let usual_ms = wall_ms.min(node.time.earliest_ms()) + AHEAD_MS_MAX / 2;
-    let led = node.partitions().into_iter().filter(|here| here.group().is_leader());
-    let ahead = led.filter_map(|here| {
-        let time_ms = here.gauges().last_version >> VERSION_COUNTER_BITS;
+    let ahead = census.led().filter_map(|here| {
+        let time_ms = here.gauges.last_version >> VERSION_COUNTER_BITS;
         let ahead_ms = time_ms.saturating_sub(wall_ms);
         (time_ms > usual_ms).then_some(PartitionAhead { partition: here.id.0, time_ms, ahead_ms })
     });
@@ -155,46 +165,31 @@ fn partitions_ahead(node: &Node) -> Vec<PartitionAhead> {
 }
 
 /// Counts the use of all quotas anew. Returns what to tell the other nodes.
-fn measure_quotas(node: &Node, map: &placement::Map) -> Vec<u8> {
+fn measure_quotas(node: &Node, map: &placement::Map, census: &Census) -> Vec<u8> {
     let led = || {
-        let led = node.partitions().into_iter().filter(|here| here.group().is_leader());
-        led.filter_map(|here| {
-            let crate::Gauges { bytes, rows, .. } = here.gauges();
+        census.led().filter_map(|here| {
+            let crate::Gauges { bytes, rows, .. } = here.gauges;
             Some((map.partition(here.id)?.keyspace, Size { bytes, rows }))
         })
     };
     node.quotas.measure(map, led, |other| node.liveness.is_alive(other), node.needs_news())
 }
 
-fn publish_metrics(node: &Node) {
-    let (mut leaders, mut followers, mut asleep, mut bytes, mut rows) = (0_u32, 0_u32, 0_u32, 0, 0);
-    let (mut history_bytes, mut watchers, mut horizon) = (0, 0, None);
-    let mut lock_waiters = 0;
-    for partition in node.partitions() {
-        if partition.group().is_asleep() {
-            asleep += 1;
-        } else if partition.group().is_leader() {
-            leaders += 1;
-        } else {
-            followers += 1;
-        }
-        let gauges = partition.gauges();
-        bytes += gauges.bytes;
-        rows += gauges.rows;
-        history_bytes += gauges.history_bytes;
-        horizon = horizon.max(gauges.history_horizon);
-        watchers += partition.watchers().len();
-        partition.lock_queues.forget_absent();
-        lock_waiters += partition.lock_queues.waiters();
-    }
-    metrics::gauge!(telemetry::RAFT_GROUPS, "state" => "leader").set(leaders);
-    metrics::gauge!(telemetry::RAFT_GROUPS, "state" => "follower").set(followers);
-    metrics::gauge!(telemetry::RAFT_GROUPS, "state" => "asleep").set(asleep);
-    metrics::gauge!(telemetry::MEM_BYTES, "kind" => "rows").set(bytes as f64);
-    metrics::gauge!(telemetry::ROWS).set(rows as f64);
-    metrics::gauge!(telemetry::MEM_BYTES, "kind" => "history").set(history_bytes as f64);
-    metrics::gauge!(telemetry::WATCHERS).set(watchers as f64);
-    metrics::gauge!(telemetry::LOCK_WAITERS).set(lock_waiters as f64);
+fn publish_metrics(node: &Node, census: &Census) {
+    let all = || census.all().iter();
+    let asleep = all().filter(|figures| figures.is_asleep).count();
+    let leaders = census.led().filter(|figures| !figures.is_asleep).count();
+    metrics::gauge!(telemetry::RAFT_GROUPS, "state" => "leader").set(leaders as f64);
+    metrics::gauge!(telemetry::RAFT_GROUPS, "state" => "follower").set((all().len() - asleep - leaders) as f64);
+    metrics::gauge!(telemetry::RAFT_GROUPS, "state" => "asleep").set(asleep as f64);
+    let sum = |of: fn(&Figures) -> u64| all().map(of).sum::<u64>() as f64;
+    metrics::gauge!(telemetry::ROWS).set(sum(|one| one.gauges.rows));
+    metrics::gauge!(telemetry::MEM_BYTES, "kind" => "rows").set(sum(|one| one.gauges.bytes));
+    metrics::gauge!(telemetry::MEM_BYTES, "kind" => "history").set(sum(|one| one.gauges.history_bytes));
+    metrics::gauge!(telemetry::MEM_BYTES, "kind" => "sessions").set(sum(|one| one.gauges.session_bytes));
+    metrics::gauge!(telemetry::WATCHERS).set(sum(|one| one.watchers as u64));
+    metrics::gauge!(telemetry::LOCK_WAITERS).set(sum(|one| one.lock_waiters as u64));
+    let horizon = all().filter_map(|figures| figures.gauges.history_horizon).max();
     let reach_ms = horizon.map_or(0, |horizon| node.now_ms().saturating_sub(horizon >> VERSION_COUNTER_BITS));
     metrics::gauge!(telemetry::HISTORY_REACH_SECONDS).set(reach_ms as f64 / 1_000.0);
 }

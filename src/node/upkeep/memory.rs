@@ -1,6 +1,6 @@
 //! Measures the memory of a node with each heartbeat, and shrinks logs and histories while it is scarce.
 
-use super::retention;
+use super::{census::Census, retention};
 use crate::{MemoryUse, Meter, Node, Partition, ROW_BYTES};
 use meridian_base::key::NodeId;
 use meridian_telemetry as telemetry;
@@ -36,18 +36,15 @@ pub(super) struct Watch {
 
 impl Watch {
     /// Measures, and tells the result to [`crate::limits::memory`], the other nodes, the metrics and the log.
-    pub(super) fn look(&mut self, node: &Node) {
-        let partitions = node.partitions();
+    pub(super) fn look(&mut self, node: &Node, census: &Census, examined: &[Arc<Partition>]) {
         let guard = &node.admission.memory;
-        measure(node, &partitions);
-        retention::limit_memory(&partitions, guard.history_bytes_max());
-        retention::release_unused(&partitions);
-        retention::follow_settings(&node.routing.map(), &partitions);
+        measure(node, census);
+        retention::limit_memory(census, examined, guard.history_bytes_max());
         guard.keep_allowances(|other| node.liveness.is_alive(other));
         let raft = &node.replicas.raft;
         raft.set_free_memory(guard.free_bytes(raft.incoming().held_bytes).unwrap_or(u64::MAX));
-        let leaders = partitions.iter().filter_map(|partition| partition.group().leadership().leader);
-        let leaders: BTreeSet<NodeId> = leaders.map(|leader| leader.node).collect();
+        let mut leaders = BTreeSet::new();
+        leaders.extend(census.all().iter().filter_map(|figures| figures.leader));
         let allowance = guard.allowance_of_each(leaders.len());
         let uses = guard.uses();
         node.conditions.update(|own| {
@@ -77,22 +74,22 @@ impl Watch {
 
 /// Adds up what the replicas hold. If memory is scarce, most of the logs leave it first. Otherwise the logs of many
 /// partitions could fill it, even without any rows.
-fn measure(node: &Node, partitions: &[Arc<Partition>]) {
+fn measure(node: &Node, census: &Census) {
     let mut uses = MemoryUse::default();
     let mut stored = 0;
-    for gauges in partitions.iter().map(|partition| partition.gauges()) {
+    for gauges in census.all().iter().map(|figures| &figures.gauges) {
         uses.rows += gauges.held_bytes;
         uses.history += gauges.history_bytes;
         uses.sessions += gauges.session_bytes;
         // Rows never count for more than operators can plan with. The rest shows in the resident bytes.
         stored += gauges.held_bytes.min(gauges.bytes + gauges.rows * ROW_BYTES) + gauges.session_bytes;
     }
-    let measure_logs = || partitions.iter().map(|partition| partition.group().log_memory_bytes()).sum::<u64>();
-    uses.log = measure_logs();
+    uses.log = census.all().iter().map(|figures| figures.log_bytes).sum();
     if let Some(most) = node.admission.memory.log_bytes_max(stored + uses.log) {
+        let partitions = node.partitions();
         let share = most / partitions.len().max(1) as u64;
         partitions.iter().for_each(|partition| partition.group().shrink_log_memory(share));
-        uses.log = measure_logs();
+        uses.log = partitions.iter().map(|partition| partition.group().log_memory_bytes()).sum();
     }
-    node.admission.set_memory(uses, stored, partitions.len() as u64);
+    node.admission.set_memory(uses, stored, census.all().len() as u64);
 }

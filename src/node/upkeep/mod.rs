@@ -1,5 +1,6 @@
 //! Periodic work of a node. `heartbeat` starts most of it.
 
+mod census;
 pub(crate) mod dropped;
 pub(crate) mod expiry;
 pub(crate) mod followers;

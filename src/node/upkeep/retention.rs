@@ -15,6 +15,7 @@
 //! * each replica may remember at least [`SHARE_MIN`] bytes, so that watchers who keep up miss nothing, however scarce
 //!   memory is.
 
+use super::census::{Census, SLEEPERS_EVERY};
 use crate::{Node, Partition, clock::hlc::AHEAD_MS_MAX, machines::PartitionMachine};
 use meridian_base::{
     error::{Error, Reason},
@@ -122,7 +123,8 @@ async fn write(partition: &Partition, op: kv::Op, deadline: Instant) -> Result<(
 pub(crate) fn release_unused(partitions: &[Arc<Partition>]) {
     for partition in partitions {
         if !partition.group().is_leader() {
-            *partition.hold_use.last.lock() = Instant::now();
+            // A sleeping replica can follow for this long before it is examined again.
+            *partition.hold_use.last.lock() = Instant::now() + SLEEPERS_EVERY;
         } else if partition.hold_use.last.lock().elapsed() >= UNUSED_MAX
             && partition.group().try_read(has_hold) == Some(true)
         {
@@ -142,10 +144,10 @@ pub(crate) fn release_unused(partitions: &[Arc<Partition>]) {
 
 /// Limits the changes that the replicas of this node remember to `bytes_max` together. A replica that has more drops the
 /// oldest ones with the next entry that it applies.
-pub(crate) fn limit_memory(partitions: &[Arc<Partition>], bytes_max: u64) {
-    let used = partitions.iter().map(|partition| partition.gauges().history_bytes);
+pub(super) fn limit_memory(census: &Census, examined: &[Arc<Partition>], bytes_max: u64) {
+    let used = census.all().iter().map(|figures| figures.gauges.history_bytes).filter(|bytes| *bytes > 0);
     let share = share(used.collect(), bytes_max);
-    partitions.iter().for_each(|partition| partition.watchers().set_history_bytes_max(share));
+    examined.iter().for_each(|partition| partition.watchers().set_history_bytes_max(share));
 }
 
 /// The most bytes that each replica may use, so that all together use at most `bytes_max`: replicas that use less leave
