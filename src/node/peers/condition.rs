@@ -80,6 +80,9 @@ pub(crate) struct Condition {
     /// Whether its syncs are too slow for a hand-over that can wait. Unlike `slow_sync_ms`, this follows each sync.
     #[prost(bool, tag = "27")]
     pub(crate) has_slow_syncs: bool,
+    /// Whether snapshots for its replicas have waited long for memory.
+    #[prost(bool, tag = "28")]
+    pub(crate) snapshots_wait: bool,
     /// The faults of its surroundings, by the name of their [kind](Kind::name), with their causes.
     #[prost(btree_map = "string, string", tag = "30")]
     pub(crate) host_faults: BTreeMap<String, String>,
@@ -223,6 +226,7 @@ impl Condition {
             disk_left_percent: self.disk_left_percent,
             versions_ahead_ms: self.ahead.iter().map(|one| (PartitionId(one.partition), one.ahead_ms)).collect(),
             shortens_history: self.shortens_history(),
+            snapshots_wait: self.snapshots_wait,
             has_etcd_port: self.has_etcd_port,
             refuses_watches: self.refuses_watches(),
             host: self.is_host_checked.then(|| Kind::of_host().filter_map(told).collect()),

@@ -1,5 +1,5 @@
-//! Looks for a hung disk, full links, a far quorum and frequent elections on this node. It puts them into the node's
-//! condition, its metrics and its log.
+//! Looks for a hung disk, full links, a far quorum, frequent elections and waiting snapshots on this node. It puts them
+//! into the node's condition, its metrics and its log.
 //!
 //! The condition gets only values that stay the same while a symptom lasts, because each change is news in a large cluster.
 
@@ -23,8 +23,30 @@ const FULL_LINK_AFTER: Duration = Duration::from_secs(4);
 const FAR_ROUNDS_MIN: u32 = 8;
 /// The round trip to a far quorum is rounded up to a multiple of this.
 const FAR_STEP_MS: u32 = 100;
+/// Snapshots are reported when one has waited this long for memory. Shorter waits are usual on a node that returns.
+const SNAPSHOTS_WAIT_AFTER: Duration = Duration::from_secs(60);
 /// Most links and most groups in the condition.
 const REPORTED_MAX: usize = 8;
+
+impl Node {
+    /// The snapshots that this node receives or waits for.
+    #[must_use]
+    pub fn incoming_snapshots(&self) -> meridian_raft::Incoming {
+        self.replicas.raft.incoming()
+    }
+}
+
+/// Reports snapshots that wait for memory, from a long wait on until none waits.
+fn look_at_snapshots(node: &Node) {
+    let incoming = node.incoming_snapshots();
+    let is_long = incoming.waited >= SNAPSHOTS_WAIT_AFTER;
+    node.conditions.update(|own| {
+        if is_long && !own.snapshots_wait {
+            tracing::warn!(waiting = incoming.waiting, "snapshots wait for memory, so this node catches up slowly");
+        }
+        own.snapshots_wait = is_long || (own.snapshots_wait && incoming.waiting > 0);
+    });
+}
 
 #[derive(Default)]
 pub(super) struct Symptoms {
@@ -46,6 +68,7 @@ impl Symptoms {
             self.look_at_links(node, partners);
             self.look_at_quorums(node, partners);
             look_at_elections(node);
+            look_at_snapshots(node);
             settings::publish(node);
             settings::follow_leases(node, partners);
             node.conditions.update(Condition::expire_unknown_names);

@@ -73,6 +73,8 @@ pub struct NodeFacts {
     pub disk_left_percent: Option<u32>,
     /// Whether it has lately shortened a history to make room on its disk.
     pub shortens_history: bool,
+    /// Whether snapshots for its replicas have waited long for memory.
+    pub snapshots_wait: bool,
     /// Whether it has the port of etcd's API. `None`: it does not tell, because its release is older.
     pub has_etcd_port: Option<bool>,
     /// Whether it has lately refused a watch of etcd's API, for lack of a replica.
@@ -114,6 +116,7 @@ impl Default for NodeFacts {
             unsteady: BTreeSet::new(),
             disk_left_percent: None,
             shortens_history: false,
+            snapshots_wait: false,
             has_etcd_port: None,
             refuses_watches: false,
             clock_ms: None,

@@ -108,6 +108,7 @@ pub(super) fn all(view: &View<'_>, figures: &Figures) -> Vec<Finding> {
         driver_members(view, figures),
         disks_almost_full(view.facts),
         history_shortened(view),
+        snapshots_wait(view),
         drained(view),
         in_one_zone(figures),
         changing(figures),
@@ -277,6 +278,13 @@ fn history_shortened(view: &View<'_>) -> Option<Finding> {
     let details = "Reads at a time and watches reach back less far than asked for";
     (!nodes.is_empty())
         .then(|| Kind::HistoryShortened.finding(what, "Make room on the disk, or add nodes", details).on(&nodes))
+}
+
+fn snapshots_wait(view: &View<'_>) -> Option<Finding> {
+    let nodes = alive_with(view, |known| known.snapshots_wait);
+    let what = format!("snapshots for {} wait for memory, and are received one after the other", words::all_of(&nodes));
+    let details = "That ends by itself. A node with more free memory takes more of them at once";
+    (!nodes.is_empty()).then(|| Kind::SnapshotsWait.finding(what, "", details).on(&nodes))
 }
 
 fn not_heard_yet(view: &View<'_>) -> Option<Finding> {

@@ -151,6 +151,8 @@ kinds! {
 
     /// The memory of nodes is full, so their partitions accept only reads and deletes.
     MemoryFull = "memory_full", "operations.md#full-memory", Outage => alert("MeridianMemoryFull", "30s");
+    /// Snapshots have waited for a minute until they fit into a node's memory, so the node catches up slowly.
+    SnapshotsWait = "snapshots_wait", "nodes.md#a-node-catches-up", Warning => None;
     /// Disks are full. Partitions whose quorum needs them accept only reads and deletes.
     DiskFull = "disk_full", "operations.md#full-disk", Outage | Problem => alert("MeridianDiskFull", "30s");
     /// Little room is left on disks.

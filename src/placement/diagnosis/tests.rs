@@ -199,6 +199,7 @@ type Case = (&'static str, fn(&mut Facts), Level, &'static [&'static str]);
 
 const CASES: &[Case] = &[
     ("full memory", |facts| on(facts, 2).is_full = true, Level::Outage, &["memory of n2 is full", "Delete rows"]),
+    ("snapshots wait", |facts| on(facts, 2).snapshots_wait = true, Level::Warning, &["snapshots for n2 wait"]),
     ("one slow disk", |facts| on(facts, 2).slow_sync_ms = Some(900), Level::Warning, &["disk of n2 is slow", "900 ms"]),
     (
         "two slow disks",

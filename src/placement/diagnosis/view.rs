@@ -122,6 +122,8 @@ impl<'a> View<'a> {
             Some("Its disk hangs")
         } else if self.full_links.iter().any(|(_, to)| *to == node) {
             Some("The link to it is full")
+        } else if known.snapshots_wait {
+            Some("Its snapshots wait for memory")
         } else {
             known.slow_sync_ms.map(|_| "Its disk is slow")
         }
