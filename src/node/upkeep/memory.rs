@@ -42,7 +42,9 @@ impl Watch {
         retention::limit_memory(census, examined, guard.history_bytes_max());
         guard.keep_allowances(|other| node.liveness.is_alive(other));
         let raft = &node.replicas.raft;
-        raft.set_free_memory(guard.free_bytes(raft.incoming().held_bytes).unwrap_or(u64::MAX));
+        let free = guard.free_bytes(raft.incoming().held_bytes);
+        // The rows of replicas that are not open yet will need that memory.
+        raft.set_free_memory(free.map_or(u64::MAX, |bytes| if node.is_opening() { 0 } else { bytes }));
         let mut leaders = BTreeSet::new();
         leaders.extend(census.all().iter().filter_map(|figures| figures.leader));
         let allowance = guard.allowance_of_each(leaders.len());
