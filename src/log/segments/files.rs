@@ -98,6 +98,8 @@ pub(super) struct Files {
     growing: Option<(PathBuf, u64)>,
     /// Set when a spare file could not be made or was given up, until a segment is freed.
     spare_failed: bool,
+    /// Set for good when a spare file was left over. Otherwise each short burst of writes would cost a file of zeros.
+    had_surplus: bool,
     /// While room on the disk is scarce, there are no spare files.
     pub(super) is_scarce: bool,
     reserve: Option<Arc<Reserve>>,
@@ -172,6 +174,7 @@ impl Files {
             spares_max: SPARES_MAX,
             growing: None,
             spare_failed: false,
+            had_surplus: false,
             is_scarce: false,
             reserve,
             inventory: None,
@@ -365,6 +368,7 @@ impl Files {
         if self.has_surplus()
             && let Some(path) = self.growing.take().map(|(path, _)| path).or_else(|| self.spares.pop())
         {
+            self.had_surplus = true;
             #[cfg(test)]
             self.trace.remove(&path);
             discard(&path, self.reserve.as_deref());
@@ -416,7 +420,7 @@ impl Files {
         let grows = !self.is_scarce && (segments > 1 || self.offset >= SPARES_FROM_BYTES.min(segment_bytes));
         // A log with few segments gets few spare files, because most logs never become long.
         let wanted = segments.min(SPARES_SEGMENTS_MAX.saturating_sub(segments)).min(self.spares_max);
-        grows && !self.spare_failed && self.spares.len() < wanted
+        grows && !self.spare_failed && !self.had_surplus && self.spares.len() < wanted
     }
 
     /// Makes a spare file a little longer. Returns how long to wait before the next step, so that others can use the
@@ -623,6 +627,20 @@ mod tests {
         files.grow_spare(segment_bytes);
         files.begin_segment(found.next + 1).unwrap();
         assert_eq!(files.size, GROWTH_BYTES as u64);
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 3, "a lock and two segments");
+    }
+
+    #[test]
+    fn a_log_that_has_given_back_a_spare_file_makes_no_other() {
+        let dir = tempfile::tempdir().unwrap();
+        let (mut files, found) = Files::open(dir.path(), None).unwrap();
+        files.begin_segment(found.next).unwrap();
+        files.grow_spare(1 << 20);
+        assert!(files.wants_spare(1 << 20));
+        files.spares_max = 0;
+        files.remove_surplus();
+        files.spares_max = SPARES_MAX;
+        assert!(!files.wants_spare(1 << 20));
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 3, "a lock and two segments");
     }
 

@@ -59,8 +59,8 @@ impl Activity {
 
     pub(super) fn tick(&mut self) {
         self.ticks_left = self.ticks_left.saturating_sub(1);
-        // One at a time, so that a short pause costs few of them.
-        self.spares_max = self.spares_max.saturating_sub(1).max(self.spares_needed());
+        // One at a time, so that a short pause costs few of them. The last one stays until the log rests.
+        self.spares_max = self.spares_max.saturating_sub(1).max(self.spares_needed()).max(self.spares_max.min(1));
         self.bytes = 0;
         if self.is_resting() {
             self.spares_max = 0;
