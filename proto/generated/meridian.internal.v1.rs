@@ -128,6 +128,37 @@ pub struct ResumeReply {
     #[prost(bytes = "bytes", tag = "1")]
     pub users: ::prost::bytes::Bytes,
 }
+/// A node that reads its log.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReportStartRequest {
+    /// Id of its cluster.
+    #[prost(string, tag = "1")]
+    pub cluster_id: ::prost::alloc::string::String,
+    /// UUID from its data directory.
+    #[prost(string, tag = "2")]
+    pub uuid: ::prost::alloc::string::String,
+    /// Id of the node.
+    #[prost(uint64, tag = "3")]
+    pub node: u64,
+    /// Random number of the process, as in `Start`.
+    #[prost(fixed64, tag = "4")]
+    pub process: u64,
+    /// Bytes that it has read.
+    #[prost(uint64, tag = "5")]
+    pub done_bytes: u64,
+    /// These, and an estimate of what its start has yet to read.
+    #[prost(uint64, tag = "6")]
+    pub due_bytes: u64,
+    /// The estimated time that is left, in milliseconds. Left out: not known.
+    #[prost(uint64, optional, tag = "7")]
+    pub left_ms: ::core::option::Option<u64>,
+    /// Milliseconds since `done_bytes` has last grown.
+    #[prost(uint64, tag = "8")]
+    pub still_ms: u64,
+}
+/// The report has arrived.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReportStartReply {}
 /// A process that wants to form a cluster.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReserveRequest {
@@ -445,6 +476,33 @@ pub mod internode_client {
                 .insert(GrpcMethod::new("meridian.internal.v1.Internode", "Resume"));
             self.inner.unary(req, path, codec).await
         }
+        /// Tells how far a node has come that reads its log, and sends no pings yet. Releases before 0.6 lack this call.
+        pub async fn report_start(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ReportStartRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReportStartReply>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/meridian.internal.v1.Internode/ReportStart",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("meridian.internal.v1.Internode", "ReportStart"),
+                );
+            self.inner.unary(req, path, codec).await
+        }
         /// Asks a process that belongs to no cluster to let the caller form one, so that two processes never form two
         /// clusters.
         pub async fn reserve(
@@ -599,6 +657,14 @@ pub mod internode_server {
             &self,
             request: tonic::Request<super::ResumeRequest>,
         ) -> std::result::Result<tonic::Response<super::ResumeReply>, tonic::Status>;
+        /// Tells how far a node has come that reads its log, and sends no pings yet. Releases before 0.6 lack this call.
+        async fn report_start(
+            &self,
+            request: tonic::Request<super::ReportStartRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReportStartReply>,
+            tonic::Status,
+        >;
         /// Asks a process that belongs to no cluster to let the caller form one, so that two processes never form two
         /// clusters.
         async fn reserve(
@@ -789,6 +855,51 @@ pub mod internode_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ResumeSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/meridian.internal.v1.Internode/ReportStart" => {
+                    #[allow(non_camel_case_types)]
+                    struct ReportStartSvc<T: Internode>(pub Arc<T>);
+                    impl<
+                        T: Internode,
+                    > tonic::server::UnaryService<super::ReportStartRequest>
+                    for ReportStartSvc<T> {
+                        type Response = super::ReportStartReply;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ReportStartRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Internode>::report_start(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ReportStartSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

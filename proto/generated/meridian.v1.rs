@@ -2004,6 +2004,31 @@ pub struct Node {
     /// answers but those of the Admin service.
     #[prost(string, tag = "9")]
     pub name: ::prost::alloc::string::String,
+    /// How far the node has come, while it starts or receives replicas. Only in answers of the Admin service.
+    #[prost(message, optional, tag = "10")]
+    pub progress: ::core::option::Option<NodeProgress>,
+}
+/// How far a node has come with its start, or with the replicas that it receives.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct NodeProgress {
+    /// What it does: `log` (reads its log, and is not `alive` yet), `replicas` (opens them) or `catch_up`.
+    #[prost(string, tag = "1")]
+    pub stage: ::prost::alloc::string::String,
+    /// Bytes that it has read or received.
+    #[prost(uint64, tag = "2")]
+    pub done_bytes: u64,
+    /// These, and an estimate of what is left.
+    #[prost(uint64, tag = "3")]
+    pub due_bytes: u64,
+    /// The estimated time that is left, in milliseconds. Left out: not known.
+    #[prost(uint64, optional, tag = "4")]
+    pub left_ms: ::core::option::Option<u64>,
+    /// Milliseconds since `done_bytes` has last grown.
+    #[prost(uint64, tag = "5")]
+    pub still_ms: u64,
+    /// The same for people, as a sentence without the name of the node.
+    #[prost(string, tag = "6")]
+    pub text: ::prost::alloc::string::String,
 }
 /// Asks for a list of partitions.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

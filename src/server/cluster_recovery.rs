@@ -109,6 +109,7 @@ impl Process {
         let answers = join_all(others().map(async |other| (other, self.identify(&other.address).await))).await;
         let runs = answers.iter().find(|(other, answer)| {
             node.liveness().silence(other.id) < SILENT_FOR
+                || node::is_starting(node, other.id)
                 || answer.as_ref().is_ok_and(|process| process.uuid == other.uuid)
         });
         if let Some((other, _)) = runs {

@@ -25,7 +25,7 @@ use tokio::{
 
 /// Largest number of nodes.
 pub const LOCAL_NODES_MAX: usize = 15;
-/// How long [`DevCluster::healthy`] waits.
+/// How long [`DevCluster::healthy`] waits while no node makes progress with loading its replicas.
 const HEALTHY_DEADLINE: Duration = Duration::from_secs(30);
 /// How long [`DevCluster::restart`] waits for a killed node to release its data directory, its log and its ports.
 /// Requests that it was executing can hold them until their deadline.
@@ -168,8 +168,16 @@ impl DevCluster {
     /// # Errors
     /// The remaining problems, when the cluster does not become healthy in time.
     pub async fn healthy(&self) -> Result<(), Error> {
-        let deadline = Instant::now() + HEALTHY_DEADLINE;
+        let mut deadline = Instant::now() + HEALTHY_DEADLINE;
+        let mut most_bytes = vec![0; self.nodes.len()];
         loop {
+            for (handle, most) in self.nodes.iter().zip(&mut most_bytes) {
+                let progress = handle.as_ref().and_then(|handle| handle.process.progress());
+                if let Some(progress) = progress.filter(|progress| progress.done_bytes > *most) {
+                    *most = progress.done_bytes;
+                    deadline = Instant::now() + HEALTHY_DEADLINE;
+                }
+            }
             let problems: Vec<String> = self.nodes.iter().flatten().flat_map(|handle| self.problems(handle)).collect();
             if problems.is_empty() {
                 return Ok(());

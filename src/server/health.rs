@@ -18,12 +18,47 @@ use futures_util::{Stream, stream};
 use meridian_node as node;
 use meridian_proto::v1;
 use std::{pin::Pin, sync::Arc, time::Duration};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 use tonic::{Request, Response, Status, server::NamedService};
 use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse, health_check_response::ServingStatus, health_server};
 
 /// How often the status is checked for a client that watches it.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
+/// Time between two lines about the progress of a start or of transfers.
+const LOG_EVERY: Duration = Duration::from_secs(10);
+/// Time between two looks for that: before the node is ready, and afterwards.
+const FOLLOW_EVERY: Duration = Duration::from_millis(250);
+const FOLLOW_EVERY_IF_READY: Duration = Duration::from_secs(1);
+/// Work that ends sooner gets no line.
+const LOGGED_AFTER: Duration = Duration::from_millis(750);
+
+/// Logs the progress of this node, and when it is ready for the first time. Runs until the task is aborted.
+pub(crate) async fn log_progress(process: Arc<Process>) {
+    let began = Instant::now();
+    let mut was_ready = false;
+    let mut next_line = None;
+    loop {
+        sleep(if was_ready { FOLLOW_EVERY_IF_READY } else { FOLLOW_EVERY }).await;
+        if !was_ready && process.ready().is_ok() {
+            was_ready = true;
+            tracing::info!(seconds = format_args!("{:.1}", began.elapsed().as_secs_f64()), "this node is ready");
+        }
+        let Some(progress) = process.progress() else {
+            next_line = None;
+            continue;
+        };
+        let now = Instant::now();
+        if now < *next_line.get_or_insert(now + LOGGED_AFTER) {
+            continue;
+        }
+        next_line = Some(now + LOG_EVERY);
+        if progress.advances() {
+            tracing::info!(progress.done_bytes, progress.due_bytes, "this node {progress}");
+        } else {
+            tracing::warn!(progress.done_bytes, progress.due_bytes, "this node {progress}");
+        }
+    }
+}
 
 impl Process {
     /// Checks that no replica is stuck. The error names one.

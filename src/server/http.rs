@@ -108,6 +108,7 @@ pub(crate) async fn upkeep() {
 
 async fn metrics(State(process): State<Arc<Process>>) -> impl IntoResponse {
     findings::publish(&process).await;
+    process.publish_progress();
     let handle = meridian_telemetry::install_metrics();
     ([("content-type", "text/plain; version=0.0.4")], handle.render() + &meridian_telemetry::process::render())
 }
@@ -119,11 +120,14 @@ async fn livez(State(process): State<Arc<Process>>) -> (StatusCode, String) {
     }
 }
 
-async fn readyz(State(process): State<Arc<Process>>) -> (StatusCode, String) {
-    match process.ready() {
-        Ok(()) => (StatusCode::OK, "ok\n".to_owned()),
-        Err(why) => (StatusCode::SERVICE_UNAVAILABLE, format!("not ready: {why}\n")),
-    }
+async fn readyz(State(process): State<Arc<Process>>) -> Response {
+    let Err(why) = process.ready() else { return (StatusCode::OK, "ok\n").into_response() };
+    let Some(progress) = process.progress() else {
+        return (StatusCode::SERVICE_UNAVAILABLE, format!("not ready: {why}\n")).into_response();
+    };
+    // Scripts wait for as long as this number grows.
+    let done = [("meridian-done-bytes", progress.done_bytes.to_string())];
+    (StatusCode::SERVICE_UNAVAILABLE, done, format!("not ready: {why}\nthis node {progress}\n")).into_response()
 }
 
 async fn pages(State(console): State<Arc<Console>>, Extension(reach): Extension<Reach>, request: Request) -> Response {

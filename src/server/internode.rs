@@ -130,6 +130,13 @@ impl InternodeService {
         respond(self.0.may_resume(request.into_inner()).await)
     }
 
+    async fn report_start(
+        &self,
+        request: Request<pb::ReportStartRequest>,
+    ) -> Result<Response<pb::ReportStartReply>, Status> {
+        respond(self.0.receive_start(request.into_inner()))
+    }
+
     async fn reserve(&self, request: Request<pb::ReserveRequest>) -> Result<Response<pb::ReserveReply>, Status> {
         let reply = self.0.forming.answer(request.get_ref(), Instant::now());
         Ok(Response::new(pb::ReserveReply { advertised: self.0.advertised.clone(), ..reply }))
@@ -175,6 +182,7 @@ impl Internode for InternodeService {
     methods! { InternodeService:
         join(pb::JoinRequest) -> pb::JoinReply,
         resume(pb::ResumeRequest) -> pb::ResumeReply,
+        report_start(pb::ReportStartRequest) -> pb::ReportStartReply,
         reserve(pb::ReserveRequest) -> pb::ReserveReply,
         digests(pb::DigestsRequest) -> pb::DigestsReply,
         list_replicas(pb::ListReplicasRequest) -> pb::ListReplicasReply,

@@ -361,6 +361,7 @@ async fn start_process(
         // A founder may still be forming the cluster. It becomes a member when it runs (`Process::run`).
         is_member: AtomicBool::new(identity.cluster_id.is_some() && !identity.founder),
         lifecycle: Lifecycle::default(),
+        scan: process::progress::Scan::default(),
         start,
         starts,
         changes: Arc::default(),
@@ -380,6 +381,7 @@ async fn start_process(
         let console = console::Console::new(Arc::clone(&process), http);
         env::spawn(http::serve(http_listener, Arc::clone(&process), console));
         env::spawn(http::upkeep());
+        env::spawn(health::log_progress(Arc::clone(&process)));
         env::spawn(access::openness::publish(Arc::clone(&process)));
         env::spawn(Arc::clone(&process).keep_starts());
     });

@@ -105,7 +105,14 @@ pub fn node_json(node: &v1::Node) -> Value {
     json!({
         "id": node.id, "name": node.name, "uuid": node.uuid, "address": node.address, "zone": node.zone,
         "weight": node.weight, "alive": node.alive, "last_contact_ms": node.last_contact_ms,
-        "standing": standing(node.standing()),
+        "standing": standing(node.standing()), "progress": node.progress.as_ref().map(progress_json),
+    })
+}
+
+fn progress_json(progress: &v1::NodeProgress) -> Value {
+    json!({
+        "stage": progress.stage, "done_bytes": progress.done_bytes, "due_bytes": progress.due_bytes,
+        "left_ms": progress.left_ms, "still_ms": progress.still_ms,
     })
 }
 

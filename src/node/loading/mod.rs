@@ -4,7 +4,7 @@
 //! |---|---|---|
 //! | scan the log | the server, before there is a node | [`Start::scanned_bytes`] |
 //! | open the stored replicas | `follow_map::start` | [`Opening`] |
-//! | receive snapshots and entries | Raft | `upkeep::loading`, which also tells other nodes the sum of all steps |
+//! | receive snapshots and entries | Raft | `upkeep::heartbeat::loading`, which also tells other nodes the sum of all steps |
 
 mod counter;
 mod meter;

@@ -1,6 +1,9 @@
 //! The node's heartbeat: every 250 ms it pings the other nodes, tells them its clocks and its condition, and measures
 //! what it stores.
 
+mod loading;
+
+use self::loading::LoadingWatch;
 use super::{
     census::{Census, Figures},
     dropped::Purger,
@@ -55,6 +58,7 @@ pub(crate) async fn run(node: Weak<Node>) {
     let mut was_wrong = false;
     let (mut purger, mut full_members) = (Purger::default(), FullMembers::default());
     let mut symptoms = Symptoms::default();
+    let mut loading = LoadingWatch::default();
     let Some(ping_now) = node.upgrade().map(|this| Arc::clone(&this.ping_now)) else { return };
     loop {
         tokio::select! {
@@ -73,6 +77,7 @@ pub(crate) async fn run(node: Weak<Node>) {
         watch_others(&this, &map, &partners.nodes, &followers, &census);
         this.replicas.raft.note_absent(partners.nodes.iter().copied().filter(|id| !this.liveness.is_alive(*id)));
         symptoms.look(&this, &partners.nodes);
+        loading.look(&this, &map);
         full_members.look(&this, &followers.behind());
         purger.look(&this, &map);
         pings::send(&this, &map, &measure_quotas(&this, &map, &census));

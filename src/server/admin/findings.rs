@@ -62,7 +62,11 @@ pub(crate) async fn publish(process: &Arc<Process>) {
             let process = Arc::clone(process);
             node::with_whole(&map, move || publish_figures(&process, running.responder.node())).await
         }
-        Err(why) => vec![not_running(why)],
+        Err(why) => match process.progress() {
+            Some(progress) if progress.advances() => vec![Kind::Loading.finding(why.message, "", "")],
+            Some(_) => vec![Kind::Stalled.finding(why.message, "", "")],
+            None => vec![not_running(why)],
+        },
     };
     for kind in Kind::ALL {
         for (level, _) in kind.levels() {

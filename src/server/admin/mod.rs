@@ -63,7 +63,8 @@ impl AdminService {
         let node = node_to_pb(other, here);
         // The process of a removed node may still run.
         let alive = if other.standing.is_present() { found.alive.contains(&other.id) } else { node.alive };
-        v1::Node { name: self.0.name_of(here, other.id), alive, ..node }
+        let progress = node::progress_of(here, other.id).map(crate::process::progress::to_pb);
+        v1::Node { name: self.0.name_of(here, other.id), alive, progress, ..node }
     }
 
     fn status(&self, sender: &Sender) -> v1::ClusterStatusReply {

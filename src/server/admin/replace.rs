@@ -12,7 +12,7 @@ use meridian_base::{
     error::{Error, Outcome, Reason},
     key::{DRIVER, NodeId},
 };
-use meridian_node::Node;
+use meridian_node::{Node, is_starting};
 use meridian_placement::{self as placement, Command, Map, Refusal, RegisterNode};
 use meridian_proto::{internal::ReserveReply, v1};
 use std::time::Duration;
@@ -121,8 +121,12 @@ impl Process {
             }
             sleep(LOOK_EVERY).await;
         }
+        // A node that was killed while it read its log still seems to do so for a moment.
+        while is_starting(node, known.id) && Instant::now() < until {
+            sleep(LOOK_EVERY).await;
+        }
         let there = self.identify(&known.address).await;
-        if there.is_ok_and(|process| process.uuid == known.uuid) {
+        if is_starting(node, known.id) || there.is_ok_and(|process| process.uuid == known.uuid) {
             let message = format!("{} is being started at {} and has its data", known.id, known.address);
             return Err(Error::new(Reason::NodeNeeded, message).with("node", known.id).outcome(Outcome::NotApplied));
         }

@@ -57,7 +57,7 @@ impl Process {
         // If the node has this standing already, the change was allowed before.
         if now != asked && !found.refused.is_empty() {
             let error = needed(id, asked, &found.refused);
-            return Err(if node.liveness().is_silent(id) {
+            return Err(if node.liveness().is_silent(id) && !meridian_node::is_starting(&node, id) {
                 super::replace::with_replace_hint(error, id)
             } else {
                 error

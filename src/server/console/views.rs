@@ -271,6 +271,7 @@ fn overview<'a>(
             "id": other.id.0, "name": process.name_of(node, other.id), "address": other.address, "zone": other.zone,
             "is_alive": is_alive, "silent_s": silent_s, "standing": format!("{:?}", other.standing).to_lowercase(),
             "replicas": replicas.get(&other.id).unwrap_or(&0), "leaders": leaders.get(&other.id).unwrap_or(&0),
+            "progress": meridian_node::progress_of(node, other.id).map(|progress| progress.to_string()),
             "round_trip_us": round_trip.map(|time| time.as_micros() as u64),
             "figures": figures.get(&other.id).map(|figures| figures_json(figures)),
         })

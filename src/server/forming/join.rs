@@ -77,8 +77,12 @@ impl Process {
         let Some(data) = &self.data else { return Ok(()) };
         let map = saved_map(data, &identity)?;
         map.feature_level().ensure_known().map_err(StartError::Refused)?;
+        if map.version() > 0 {
+            self.security.set_requires_tls(map.requires_tls());
+            env::spawn(Arc::clone(&self).report_start(identity.clone(), map.clone()));
+        }
         let log = env::blocking(|| -> Result<_, StartError> {
-            let log = data_parts::check(data, &identity, &map)?;
+            let log = data_parts::check(data, &identity, &map, &self.scan)?;
             data.save_identity(&identity)?;
             self.start.iter().try_for_each(|start| data.save_start(start))?;
             Ok(log)

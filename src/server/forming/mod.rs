@@ -22,6 +22,7 @@ pub(crate) mod founder;
 pub(crate) mod join;
 mod peers;
 pub(crate) mod resume;
+mod starting;
 
 use super::Process;
 use founder::{Candidate, Founder, Peers};

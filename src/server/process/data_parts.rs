@@ -2,10 +2,10 @@
 //!
 //! [`meridian_node::identity::parts`] has the rules.
 
-use super::Process;
+use super::{Process, progress::Scan};
 use crate::StartError;
 use meridian_log::{
-    segments::{ScanProgress, SyncedEnd, UnopenedLog},
+    segments::{SyncedEnd, UnopenedLog},
     snapshots::FileSnapshots,
 };
 use meridian_node::identity::{
@@ -60,10 +60,15 @@ impl OwnerWriter {
 }
 
 /// Reads the log, and checks that all parts belong together. Changes no file. Returns the log, if there is one.
-pub(crate) fn check(data: &DataDir, identity: &Identity, map: &Map) -> Result<Option<UnopenedLog>, StartError> {
+pub(crate) fn check(
+    data: &DataDir,
+    identity: &Identity,
+    map: &Map,
+    scan: &Scan,
+) -> Result<Option<UnopenedLog>, StartError> {
     let [_, log_folder, snapshots_folder] = data.folders();
-    let log =
-        UnopenedLog::read(&log_folder.path, &ScanProgress::default()).map_err(StartError::at(&log_folder.path))?;
+    let log = UnopenedLog::read(&log_folder.path, scan.begin(&snapshots_folder.path))
+        .map_err(StartError::at(&log_folder.path))?;
     let snapshots = match snapshots_folder.path.is_dir() {
         true => snapshot_indexes(&FileSnapshots::for_reading(snapshots_folder.path.clone())),
         false => Ok(Default::default()),

@@ -11,6 +11,7 @@ pub(crate) mod forming_state;
 pub(crate) mod lifecycle;
 pub(crate) mod memory;
 pub(crate) mod names;
+pub(crate) mod progress;
 pub(crate) mod releases;
 pub(crate) mod waiting;
 
@@ -129,6 +130,7 @@ pub(crate) struct Process {
     /// The process belongs to a cluster, even if it does not run as a node at the moment.
     pub(super) is_member: AtomicBool,
     pub(super) lifecycle: Lifecycle,
+    pub(super) scan: progress::Scan,
     /// The identity that the data directory has. Locked while the process becomes part of a cluster, so that `init` and
     /// joining cannot happen at the same time.
     pub(super) identity: tokio::sync::Mutex<Identity>,
@@ -216,6 +218,10 @@ impl Process {
         if self.lifecycle.is(Stage::HandingOver) || self.lifecycle.is(Stage::Closing) {
             return meridian_service::stopping();
         }
+        if let Some(progress) = self.progress() {
+            let message = format!("this node is starting and {progress}; ask another node");
+            return Error::new(Reason::Unreachable, message).retry_after(500);
+        }
         if self.lifecycle.is(Stage::Starting) || self.is_member.load(Ordering::Acquire) {
             let failures = self.waiting.failures().map_or_else(String::new, |failures| format!(": it {failures}"));
             let message = format!("this node is starting and has yet to reach its cluster{failures}; ask another node");
@@ -283,7 +289,7 @@ impl Process {
             busy_cores: (cores() / 2.0).min(BUSY_CORES_MAX),
             planner: PlannerSettings { down_after, split_bytes, merge_after },
             scale: node::Scale::default(),
-            start: node::Start { cores: cores() as usize, scanned_bytes: 0 },
+            start: node::Start { cores: cores() as usize, scanned_bytes: self.scan.done_bytes() },
             disk: syncs.clone().zip(self.data.as_ref()).map(|(syncs, data)| self.disk(syncs, data)),
         };
         let node = Node::start(parts);

@@ -301,6 +301,7 @@ pub(crate) fn node_to_pb(node: &placement::Node, here: &Node) -> v1::Node {
         last_contact_ms: here.liveness().last_heard(node.id).map(|silence| silence.as_millis() as u64),
         standing: standing_to_pb(node.standing).into(),
         name: String::new(),
+        progress: None,
     }
 }
 

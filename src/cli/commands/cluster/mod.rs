@@ -12,6 +12,7 @@ use crate::{
     row_end::utc_text,
 };
 use clap::{Args, Subcommand};
+use meridian_placement::diagnosis::{Kind, Level};
 use meridian_proto::v1;
 use serde_json::{Value, json};
 use upgrade::Upgrade;
@@ -112,6 +113,7 @@ async fn status(remote: &Remote, output: &mut Output) -> Result<(), Failure> {
             let names = Names::of(&status.nodes);
             let health = match (status.healthy, status.starting) {
                 (true, _) => "healthy",
+                (false, true) if status.nodes.iter().any(|node| node.progress.is_some()) => "starting",
                 (false, true) => "starting: look again in some seconds",
                 (false, false) => "NOT healthy",
             };
@@ -132,9 +134,16 @@ async fn status(remote: &Remote, output: &mut Output) -> Result<(), Failure> {
                 ("map version", format!("{} (as {} sees it)", status.map_version, names.label(status.node))),
             ])?;
             print_lines("problem", &status.problems, &names, output)?;
-            print_lines("warning", &status.warnings, &names, output)
+            print_lines("warning", &status.warnings, &names, output)?;
+            print_lines("transfer", &transfers(&status.findings), &names, output)
         }
     }
+}
+
+/// The progress of nodes that get new replicas. They are no problem, and need no warning.
+fn transfers(findings: &[v1::Finding]) -> Vec<String> {
+    let is_transfer = |one: &&v1::Finding| one.kind == Kind::Loading.name() && one.level == Level::Change.name();
+    findings.iter().filter(is_transfer).map(|one| one.text.clone()).collect()
 }
 
 fn print_lines(kind: &str, lines: &[String], names: &Names, output: &mut Output) -> Result<(), Failure> {
@@ -251,6 +260,9 @@ async fn doctor(args: &Doctor, remote: &Remote, output: &mut Output) -> Result<(
             }
             found.problems.iter().try_for_each(|problem| output.sentence(&annotate(&names, problem)))?;
             print_lines("warning", &found.warnings, &names, output)?;
+            if output.format == Format::Table {
+                print_lines("transfer", &transfers(&found.findings), &names, output)?;
+            }
             if output.format == Format::Table && status.backup_unix_ms > 0 {
                 output.line(&format!("newest backup: {}", status.backup))?;
             }

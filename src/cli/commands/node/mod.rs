@@ -28,6 +28,7 @@ use meridian_base::{
     key::{PartitionId, reasons},
 };
 use meridian_node::config::units;
+use meridian_placement::diagnosis::Stage;
 use meridian_proto::v1;
 use replace::Replace;
 use serde_json::{Value, json};
@@ -121,6 +122,8 @@ fn memory_json(memory: v1::NodeMemory) -> Value {
 async fn list(remote: &Remote, output: &mut Output) -> Result<(), Failure> {
     let nodes = remote.nodes().await?;
     let has_names = nodes.iter().any(|status| status.node.as_ref().is_some_and(|node| !node.name.is_empty()));
+    let progress = |node: &v1::Node| Some(format!("n{} {}", node.id, node.progress.as_ref()?.text));
+    let remarks = Vec::from_iter(nodes.iter().filter_map(|status| progress(status.node.as_ref()?)));
     let nodes = nodes.into_iter().map(|status| (status.node.clone().unwrap_or_default(), status));
     match output.format {
         Format::Json => nodes.into_iter().try_for_each(|(node, status)| {
@@ -139,7 +142,7 @@ async fn list(remote: &Remote, output: &mut Output) -> Result<(), Failure> {
                 let mut line = vec![
                     format!("n{}", node.id),
                     node.address.clone(),
-                    if node.alive { "alive" } else { "DOWN" }.to_owned(),
+                    state(&node).to_owned(),
                     standing(node.standing()).to_owned(),
                     node.last_contact_ms.map_or_else(|| "never".to_owned(), |ms| format!("{ms} ms ago")),
                     status.replicas.to_string(),
@@ -171,8 +174,17 @@ async fn list(remote: &Remote, output: &mut Output) -> Result<(), Failure> {
                 header.insert(1, "NAME");
             }
             let spare = ["WEIGHT", "LAST CONTACT", "ROUND TRIP", "LEADERS", "REPLICAS", "ZONE"];
-            output.table_with_spare_columns(&header, nodes.map(line).collect(), &spare)
+            output.table_with_spare_columns(&header, nodes.map(line).collect(), &spare)?;
+            remarks.iter().try_for_each(|remark| output.remark(remark))
         }
+    }
+}
+
+fn state(node: &v1::Node) -> &'static str {
+    match &node.progress {
+        Some(progress) if progress.stage != Stage::CatchUp.name() => "starting",
+        _ if node.alive => "alive",
+        _ => "DOWN",
     }
 }
 

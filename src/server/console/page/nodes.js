@@ -42,7 +42,7 @@ export function Nodes({ overview }) {
     <p class="dim">Each node reports its figures every two seconds. Round trips are measured from ${nodeName(overview, overview.node)}.</p>
     <${Table} caption=${many(overview.nodes.length, 'node')} rows=${overview.nodes} columns=${[
       ['Node', (node) => html`<strong>${nodeName(overview, node.id)}</strong><br /><span class="dim">${node.address}${node.zone && `, zone ${node.zone}`}</span>`],
-      ['State', (node) => (node.is_alive ? html`<span class="good">in contact</span>${node.standing !== 'active' ? `, ${node.standing}` : ''}`
+      ['State', (node) => (node.progress ? html`<span class="warn">${node.progress}</span>` : node.is_alive ? html`<span class="good">in contact</span>${node.standing !== 'active' ? `, ${node.standing}` : ''}`
         : html`<span class="bad">out of contact${node.silent_s ? ` for ${many(node.silent_s, 'second')}` : ''}</span>`)],
       ['Disk', shown(({ syncs }, node) => (!syncs ? html`<span class="dim">in memory</span>`
         : html`${budget(node, 'disk') && html`<${Used} ...${budget(node, 'disk')} text=${bytes} /><br />`}
