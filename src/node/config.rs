@@ -326,24 +326,25 @@ define_settings! {
         #[setting("raft.sleep_after_ms")]
         sleep_after_ms: u64 = 5_000,
 
-        /// A partition writes a snapshot of its rows when its log has grown by this much, and by as much as its last
-        /// snapshot has. While it is being written to, `raft.log_node_bytes` allows more.
+        /// A replica writes a snapshot when its log and its deleted rows have this size, and that of its rows. A quarter
+        /// of the rows is enough while it is idle. An idle node keeps twice this much in all, and a sixth of its rows.
         // A log of this size is replayed in well under a second, and snapshots are seldom written.
         #[setting("raft.snapshot_bytes", allowed = bounds::SNAPSHOT_BYTES_MIN..=u64::MAX)]
         snapshot_bytes: u64 = 16 << 20,
 
-        /// Log of all partitions of a node together. A partition that is being written to may use an equal share of
-        /// this before it writes a snapshot.
+        /// Log of all partitions together while a node is written to, besides twice its rows. Above it, replicas write
+        /// snapshots early, and below half of it late. At least four times `raft.snapshot_bytes` is allowed.
         // Logs of this size are replayed in a few seconds. On a node with few partitions, most rows are written to disk
         // once, in the log, and not a second time in a snapshot.
         #[setting("raft.log_node_bytes")]
         log_node_bytes: u64 = 512 << 20,
 
-        /// Log that a partition keeps after a snapshot, for replicas that are a little behind.
+        /// Log that a follower keeps for ten seconds after a snapshot, in case it becomes the leader of replicas that are
+        /// a little behind.
         #[setting("raft.log_keep_bytes")]
         log_keep_bytes: u64 = 4 << 20,
 
-        /// Most log that a partition keeps for replicas that are far behind, at least `raft.log_keep_bytes`. If its
+        /// Most log that a partition keeps for replicas that are absent or behind, at least `raft.log_keep_bytes`. If its
         /// last snapshot is larger, it keeps as much as that. A replica that needs more gets a snapshot.
         // Enough to bring a restarted node up to date from the log.
         #[setting("raft.log_bytes_max")]
