@@ -152,6 +152,12 @@ impl PartitionMachine {
             self.lock_waits.wake();
         }
         self.store.shrink_history(self.watchers.history_bytes_max());
+        // No request waits while deleted rows are freed. A tool that reads a stopped node may have no runtime.
+        if let Some(garbage) = self.store.take_garbage()
+            && tokio::runtime::Handle::try_current().is_ok()
+        {
+            meridian_env::spawn(async move { meridian_env::blocking(|| drop(garbage)) });
+        }
         replies
     }
 
@@ -164,6 +170,11 @@ impl PartitionMachine {
     /// See [`kv::Store::shrink_history`].
     pub(super) fn shrink_history(&mut self, bytes_max: u64) {
         self.store.shrink_history(bytes_max);
+    }
+
+    /// See [`kv::Store::repack`].
+    pub(super) fn repack(&mut self, from: &[u8], bytes_max: usize) -> Option<Bytes> {
+        self.store.repack(from, bytes_max)
     }
 
     pub(super) fn into_store(self) -> kv::Store {

@@ -1,6 +1,10 @@
 //! Measures the memory of a node with each heartbeat, and shrinks logs and histories while it is scarce.
 
-use super::{census::Census, retention};
+use super::{
+    census::Census,
+    defragment::{Defragmenter, Sample},
+    retention,
+};
 use crate::{MemoryUse, Meter, Node, Partition, ROW_BYTES};
 use meridian_base::key::NodeId;
 use meridian_telemetry as telemetry;
@@ -32,6 +36,7 @@ impl Node {
 #[derive(Default)]
 pub(super) struct Watch {
     was_full: bool,
+    defragmenter: Defragmenter,
 }
 
 impl Watch {
@@ -49,6 +54,9 @@ impl Watch {
         leaders.extend(census.all().iter().filter_map(|figures| figures.leader));
         let allowance = guard.allowance_of_each(leaders.len());
         let uses = guard.uses();
+        let dead = census.all().iter().map(|figures| figures.gauges.dead_bytes).sum();
+        let loose = guard.own_resident_bytes().map(|_| uses.other);
+        self.defragmenter.look(node, Sample { rows: uses.rows, dead, loose, is_short: guard.is_short() });
         node.conditions.update(|own| {
             own.memory = Some(uses);
             own.write_allowance = allowance;
@@ -83,8 +91,10 @@ fn measure(node: &Node, census: &Census) {
         uses.rows += gauges.held_bytes;
         uses.history += gauges.history_bytes;
         uses.sessions += gauges.session_bytes;
+        // A deletion makes room at once, so dead bytes do not count.
         // Rows never count for more than operators can plan with. The rest shows in the resident bytes.
-        stored += gauges.held_bytes.min(gauges.bytes + gauges.rows * ROW_BYTES) + gauges.session_bytes;
+        stored +=
+            (gauges.held_bytes - gauges.dead_bytes).min(gauges.bytes + gauges.rows * ROW_BYTES) + gauges.session_bytes;
     }
     uses.log = census.all().iter().map(|figures| figures.log_bytes).sum();
     if let Some(most) = node.admission.memory.log_bytes_max(stored + uses.log) {

@@ -1,6 +1,7 @@
 //! Periodic work of a node. `heartbeat` starts most of it.
 
 mod census;
+mod defragment;
 pub(crate) mod dropped;
 pub(crate) mod expiry;
 pub(crate) mod followers;
