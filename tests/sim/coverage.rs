@@ -89,6 +89,8 @@ impl Coverage {
             "lost-and-removed",
             "returned-late",
             "upgraded",
+            "transfers/refused",
+            "transfers/log-kept",
             "small-disks/refused",
             "small-disks/spared",
             "small-disks/stop-refused",

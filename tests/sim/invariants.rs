@@ -73,6 +73,9 @@ pub(crate) fn sample_stride(world: &World) -> usize {
     if world.all().len() <= 100 { 1 } else { world.all().len() / 20 }
 }
 
+/// A snapshot that has waited this long for memory was refused at least once.
+const REFUSED_AFTER: Duration = Duration::from_secs(1);
+
 fn look(world: &World, seen: &mut Seen, failures: &Failures) {
     let stride = sample_stride(world);
     for n in world.running() {
@@ -88,6 +91,9 @@ fn look(world: &World, seen: &mut Seen, failures: &Failures) {
             seen.look_at_group(world, &group, lives, (at.index, at.term, digest), failures);
         }
         seen.count_compactions(world, (n, lives), life.node.compactions());
+        if life.node.incoming_snapshots().waited > REFUSED_AFTER {
+            world.count("transfers/refused");
+        }
         let saved = world.saved_map(n);
         for partition in life.node.partitions() {
             let replica = Some(partition.group().replica());
@@ -153,6 +159,9 @@ impl Seen {
         // by the id.
         if status.role == Role::Leader && self.leaders.insert((id, status.term, me.id)) {
             world.count("leader-changes");
+        }
+        if group.kept_for_transfer().is_some_and(|after| after < status.snapshot) {
+            world.count("transfers/log-kept");
         }
         if status.purged > status.snapshot || status.committed > status.last_log {
             failures.add(Failure::new("out-of-order", format!("{id} {me:?}: {status:?}")));

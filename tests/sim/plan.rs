@@ -101,6 +101,9 @@ pub(crate) struct Raft {
     /// Whether one entry makes a node count as busy, so that it holds back the news of commits.
     #[serde(default)]
     pub(crate) is_soon_busy: bool,
+    /// Whether snapshots travel slowly, and a node has memory for only one at a time.
+    #[serde(default)]
+    pub(crate) has_tight_transfers: bool,
 }
 
 /// When the cluster splits and merges partitions by itself.
@@ -265,6 +268,7 @@ impl Plan {
             raft: Raft {
                 sleep_after_ms: sleep_after_ms(&mut stream(seed, "sleep")),
                 is_soon_busy: stream(seed, "busy").random_bool(0.4),
+                has_tight_transfers: stream(seed, "transfers").random_bool(0.4),
                 ..raft(&mut stream(seed, "raft"))
             },
             timings: Vec::new(),
@@ -318,6 +322,7 @@ fn raft(rng: &mut StdRng) -> Raft {
         log_bytes_max: 128 << 20,
         sleep_after_ms: 0,
         is_soon_busy: false,
+        has_tight_transfers: false,
     };
     match rng.random_range(0..3) {
         0 => plain,

@@ -594,7 +594,7 @@ pub(crate) fn plan(bug: Bug, seed: u64) -> Plan {
         nodes: NODES,
         counts_as_large: false,
         replicas: NODES as u32,
-        raft: Raft { sleep_after_ms: 0, is_soon_busy: false, ..usual.raft.clone() },
+        raft: Raft { sleep_after_ms: 0, is_soon_busy: false, has_tight_transfers: false, ..usual.raft.clone() },
         timings: Vec::new(),
         chaos_ms: CHAOS_MS,
         clocks,

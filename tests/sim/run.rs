@@ -97,6 +97,9 @@ pub(crate) fn run(plan: &Plan, keep_trace: bool) -> Outcome {
     outcome
 }
 
+/// The rate of snapshots in plans with tight transfers. They then take long enough to meet each other, and faults.
+const TIGHT_BYTES_PER_S: u64 = 128 << 10;
+
 fn settings(plan: &Plan, keep_trace: bool) -> Settings {
     let us = Duration::from_micros;
     let Raft { heartbeat_ms, election_ms: (least, most), .. } = plan.raft;
@@ -110,6 +113,8 @@ fn settings(plan: &Plan, keep_trace: bool) -> Settings {
             snapshot_bytes,
             log_keep_bytes,
             log_bytes_max,
+            snapshot_bytes_per_s: plan.raft.has_tight_transfers.then_some(TIGHT_BYTES_PER_S),
+            free_memory_max: if plan.raft.has_tight_transfers { 0 } else { u64::MAX },
             busy_from: if plan.raft.is_soon_busy { (1, 1) } else { RaftConfig::default().busy_from },
             ..RaftConfig::default()
         },

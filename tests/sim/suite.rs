@@ -10,8 +10,8 @@ use crate::{
     room,
     run::run,
     scenarios::{
-        checks, clocks, disconnects, everywhere, forming, hindered, keyspaces, large, leaders, leases, recoveries,
-        restarts, snapshots, splits, starts, transfers, upgrades,
+        catching_up, checks, clocks, disconnects, everywhere, forming, hindered, keyspaces, large, leaders, leases,
+        recoveries, restarts, snapshots, splits, starts, transfers, upgrades,
     },
 };
 use libtest_mimic::{Failed, Trial};
@@ -47,6 +47,7 @@ const SLOW: &[&str] = &[
 
 pub(crate) fn trials() -> Vec<Trial> {
     let directed = [
+        catching_up::SCENARIOS,
         checks::SCENARIOS,
         clocks::SCENARIOS,
         disconnects::SCENARIOS,

@@ -57,6 +57,8 @@ pub(crate) struct Traffic {
     pub(crate) bytes: u64,
     /// Those of them in append requests.
     pub(crate) appended_bytes: u64,
+    /// Those of them in pieces of snapshots, and in their answers.
+    pub(crate) snapshot_bytes: u64,
     pub(crate) saved_bytes: u64,
 }
 
@@ -95,6 +97,9 @@ impl Transport for Tap {
         (traffic.frames, traffic.bytes) = (traffic.frames + 1, traffic.bytes + frame.body.len() as u64);
         if frame.kind == Kind::RaftAppend {
             traffic.appended_bytes += frame.body.len() as u64;
+        }
+        if frame.kind == Kind::RaftSnapshot {
+            traffic.snapshot_bytes += frame.body.len() as u64;
         }
         drop(traffic);
         self.port.send(to, lane, frame)

@@ -1,6 +1,7 @@
 //! Scenarios that are written by hand. Some also add faults or checks to the random plans.
 
 pub(crate) mod background;
+pub(crate) mod catching_up;
 pub(crate) mod checks;
 pub(crate) mod clocks;
 pub(crate) mod disconnects;
