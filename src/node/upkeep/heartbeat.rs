@@ -75,7 +75,7 @@ pub(crate) async fn run(node: Weak<Node>) {
         retention::follow_settings(&map, &examined);
         watch_followers(&this, &examined, &mut followers);
         watch_others(&this, &map, &partners.nodes, &followers, &census);
-        this.replicas.raft.note_absent(partners.nodes.iter().copied().filter(|id| !this.liveness.is_alive(*id)));
+        this.replicas.raft.note_absent(partners.nodes.iter().copied().filter(|id| is_absent(&this, *id)));
         symptoms.look(&this, &partners.nodes);
         loading.look(&this, &map);
         full_members.look(&this, &followers.behind());
@@ -112,6 +112,11 @@ pub(crate) async fn run(node: Weak<Node>) {
             warn_once(&mut was_wrong, is_wrong, "the wall clock differs much from those of the other nodes");
         }
     }
+}
+
+/// Whether another node is out of contact, or still loads or receives its replicas.
+fn is_absent(node: &Node, other: NodeId) -> bool {
+    !node.liveness.is_alive(other) || node.conditions.told_by(other, |told| told.progress.is_some()) == Some(true)
 }
 
 /// Writes a line to the log when something begins to be the case.
