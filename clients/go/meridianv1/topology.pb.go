@@ -506,7 +506,9 @@ type Node struct {
 	Standing NodeStanding `protobuf:"varint,8,opt,name=standing,proto3,enum=meridian.v1.NodeStanding" json:"standing,omitempty"`
 	// Name that the operator gave to the node. Empty if it has none, if the answering node does not know it, and in all
 	// answers but those of the Admin service.
-	Name          string `protobuf:"bytes,9,opt,name=name,proto3" json:"name,omitempty"`
+	Name string `protobuf:"bytes,9,opt,name=name,proto3" json:"name,omitempty"`
+	// How far the node has come, while it starts or receives replicas. Only in answers of the Admin service.
+	Progress      *NodeProgress `protobuf:"bytes,10,opt,name=progress,proto3" json:"progress,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -604,6 +606,104 @@ func (x *Node) GetName() string {
 	return ""
 }
 
+func (x *Node) GetProgress() *NodeProgress {
+	if x != nil {
+		return x.Progress
+	}
+	return nil
+}
+
+// How far a node has come with its start, or with the replicas that it receives.
+type NodeProgress struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// What it does: `log` (reads its log, and is not `alive` yet), `replicas` (opens them) or `catch_up`.
+	Stage string `protobuf:"bytes,1,opt,name=stage,proto3" json:"stage,omitempty"`
+	// Bytes that it has read or received.
+	DoneBytes uint64 `protobuf:"varint,2,opt,name=done_bytes,json=doneBytes,proto3" json:"done_bytes,omitempty"`
+	// These, and an estimate of what is left.
+	DueBytes uint64 `protobuf:"varint,3,opt,name=due_bytes,json=dueBytes,proto3" json:"due_bytes,omitempty"`
+	// The estimated time that is left, in milliseconds. Left out: not known.
+	LeftMs *uint64 `protobuf:"varint,4,opt,name=left_ms,json=leftMs,proto3,oneof" json:"left_ms,omitempty"`
+	// Milliseconds since `done_bytes` has last grown.
+	StillMs uint64 `protobuf:"varint,5,opt,name=still_ms,json=stillMs,proto3" json:"still_ms,omitempty"`
+	// The same for people, as a sentence without the name of the node.
+	Text          string `protobuf:"bytes,6,opt,name=text,proto3" json:"text,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *NodeProgress) Reset() {
+	*x = NodeProgress{}
+	mi := &file_meridian_v1_topology_proto_msgTypes[4]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *NodeProgress) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*NodeProgress) ProtoMessage() {}
+
+func (x *NodeProgress) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_topology_proto_msgTypes[4]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use NodeProgress.ProtoReflect.Descriptor instead.
+func (*NodeProgress) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_topology_proto_rawDescGZIP(), []int{4}
+}
+
+func (x *NodeProgress) GetStage() string {
+	if x != nil {
+		return x.Stage
+	}
+	return ""
+}
+
+func (x *NodeProgress) GetDoneBytes() uint64 {
+	if x != nil {
+		return x.DoneBytes
+	}
+	return 0
+}
+
+func (x *NodeProgress) GetDueBytes() uint64 {
+	if x != nil {
+		return x.DueBytes
+	}
+	return 0
+}
+
+func (x *NodeProgress) GetLeftMs() uint64 {
+	if x != nil && x.LeftMs != nil {
+		return *x.LeftMs
+	}
+	return 0
+}
+
+func (x *NodeProgress) GetStillMs() uint64 {
+	if x != nil {
+		return x.StillMs
+	}
+	return 0
+}
+
+func (x *NodeProgress) GetText() string {
+	if x != nil {
+		return x.Text
+	}
+	return ""
+}
+
 // Asks for a list of partitions.
 type ListPartitionsRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -620,7 +720,7 @@ type ListPartitionsRequest struct {
 
 func (x *ListPartitionsRequest) Reset() {
 	*x = ListPartitionsRequest{}
-	mi := &file_meridian_v1_topology_proto_msgTypes[4]
+	mi := &file_meridian_v1_topology_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -632,7 +732,7 @@ func (x *ListPartitionsRequest) String() string {
 func (*ListPartitionsRequest) ProtoMessage() {}
 
 func (x *ListPartitionsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_topology_proto_msgTypes[4]
+	mi := &file_meridian_v1_topology_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -645,7 +745,7 @@ func (x *ListPartitionsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListPartitionsRequest.ProtoReflect.Descriptor instead.
 func (*ListPartitionsRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_topology_proto_rawDescGZIP(), []int{4}
+	return file_meridian_v1_topology_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *ListPartitionsRequest) GetKeyspace() string {
@@ -686,7 +786,7 @@ type ListPartitionsReply struct {
 
 func (x *ListPartitionsReply) Reset() {
 	*x = ListPartitionsReply{}
-	mi := &file_meridian_v1_topology_proto_msgTypes[5]
+	mi := &file_meridian_v1_topology_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -698,7 +798,7 @@ func (x *ListPartitionsReply) String() string {
 func (*ListPartitionsReply) ProtoMessage() {}
 
 func (x *ListPartitionsReply) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_topology_proto_msgTypes[5]
+	mi := &file_meridian_v1_topology_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -711,7 +811,7 @@ func (x *ListPartitionsReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListPartitionsReply.ProtoReflect.Descriptor instead.
 func (*ListPartitionsReply) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_topology_proto_rawDescGZIP(), []int{5}
+	return file_meridian_v1_topology_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *ListPartitionsReply) GetMapVersion() uint64 {
@@ -755,7 +855,7 @@ type LocateRequest struct {
 
 func (x *LocateRequest) Reset() {
 	*x = LocateRequest{}
-	mi := &file_meridian_v1_topology_proto_msgTypes[6]
+	mi := &file_meridian_v1_topology_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -767,7 +867,7 @@ func (x *LocateRequest) String() string {
 func (*LocateRequest) ProtoMessage() {}
 
 func (x *LocateRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_topology_proto_msgTypes[6]
+	mi := &file_meridian_v1_topology_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -780,7 +880,7 @@ func (x *LocateRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LocateRequest.ProtoReflect.Descriptor instead.
 func (*LocateRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_topology_proto_rawDescGZIP(), []int{6}
+	return file_meridian_v1_topology_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *LocateRequest) GetKeyspace() string {
@@ -808,7 +908,7 @@ type LocateReply struct {
 
 func (x *LocateReply) Reset() {
 	*x = LocateReply{}
-	mi := &file_meridian_v1_topology_proto_msgTypes[7]
+	mi := &file_meridian_v1_topology_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -820,7 +920,7 @@ func (x *LocateReply) String() string {
 func (*LocateReply) ProtoMessage() {}
 
 func (x *LocateReply) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_topology_proto_msgTypes[7]
+	mi := &file_meridian_v1_topology_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -833,7 +933,7 @@ func (x *LocateReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LocateReply.ProtoReflect.Descriptor instead.
 func (*LocateReply) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_topology_proto_rawDescGZIP(), []int{7}
+	return file_meridian_v1_topology_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *LocateReply) GetPartition() *Partition {
@@ -852,7 +952,7 @@ type ListEndpointsRequest struct {
 
 func (x *ListEndpointsRequest) Reset() {
 	*x = ListEndpointsRequest{}
-	mi := &file_meridian_v1_topology_proto_msgTypes[8]
+	mi := &file_meridian_v1_topology_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -864,7 +964,7 @@ func (x *ListEndpointsRequest) String() string {
 func (*ListEndpointsRequest) ProtoMessage() {}
 
 func (x *ListEndpointsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_topology_proto_msgTypes[8]
+	mi := &file_meridian_v1_topology_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -877,7 +977,7 @@ func (x *ListEndpointsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListEndpointsRequest.ProtoReflect.Descriptor instead.
 func (*ListEndpointsRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_topology_proto_rawDescGZIP(), []int{8}
+	return file_meridian_v1_topology_proto_rawDescGZIP(), []int{9}
 }
 
 // Nodes that a client can use.
@@ -900,7 +1000,7 @@ type ListEndpointsReply struct {
 
 func (x *ListEndpointsReply) Reset() {
 	*x = ListEndpointsReply{}
-	mi := &file_meridian_v1_topology_proto_msgTypes[9]
+	mi := &file_meridian_v1_topology_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -912,7 +1012,7 @@ func (x *ListEndpointsReply) String() string {
 func (*ListEndpointsReply) ProtoMessage() {}
 
 func (x *ListEndpointsReply) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_topology_proto_msgTypes[9]
+	mi := &file_meridian_v1_topology_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -925,7 +1025,7 @@ func (x *ListEndpointsReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListEndpointsReply.ProtoReflect.Descriptor instead.
 func (*ListEndpointsReply) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_topology_proto_rawDescGZIP(), []int{9}
+	return file_meridian_v1_topology_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *ListEndpointsReply) GetAddresses() []string {
@@ -974,7 +1074,7 @@ type ListLeadersRequest struct {
 
 func (x *ListLeadersRequest) Reset() {
 	*x = ListLeadersRequest{}
-	mi := &file_meridian_v1_topology_proto_msgTypes[10]
+	mi := &file_meridian_v1_topology_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -986,7 +1086,7 @@ func (x *ListLeadersRequest) String() string {
 func (*ListLeadersRequest) ProtoMessage() {}
 
 func (x *ListLeadersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_topology_proto_msgTypes[10]
+	mi := &file_meridian_v1_topology_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -999,7 +1099,7 @@ func (x *ListLeadersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListLeadersRequest.ProtoReflect.Descriptor instead.
 func (*ListLeadersRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_topology_proto_rawDescGZIP(), []int{10}
+	return file_meridian_v1_topology_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *ListLeadersRequest) GetKeyspace() string {
@@ -1024,7 +1124,7 @@ type ListLeadersReply struct {
 
 func (x *ListLeadersReply) Reset() {
 	*x = ListLeadersReply{}
-	mi := &file_meridian_v1_topology_proto_msgTypes[11]
+	mi := &file_meridian_v1_topology_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1036,7 +1136,7 @@ func (x *ListLeadersReply) String() string {
 func (*ListLeadersReply) ProtoMessage() {}
 
 func (x *ListLeadersReply) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_topology_proto_msgTypes[11]
+	mi := &file_meridian_v1_topology_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1049,7 +1149,7 @@ func (x *ListLeadersReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListLeadersReply.ProtoReflect.Descriptor instead.
 func (*ListLeadersReply) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_topology_proto_rawDescGZIP(), []int{11}
+	return file_meridian_v1_topology_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *ListLeadersReply) GetHashed() bool {
@@ -1086,7 +1186,7 @@ type LeaderRange struct {
 
 func (x *LeaderRange) Reset() {
 	*x = LeaderRange{}
-	mi := &file_meridian_v1_topology_proto_msgTypes[12]
+	mi := &file_meridian_v1_topology_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1098,7 +1198,7 @@ func (x *LeaderRange) String() string {
 func (*LeaderRange) ProtoMessage() {}
 
 func (x *LeaderRange) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_topology_proto_msgTypes[12]
+	mi := &file_meridian_v1_topology_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1111,7 +1211,7 @@ func (x *LeaderRange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaderRange.ProtoReflect.Descriptor instead.
 func (*LeaderRange) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_topology_proto_rawDescGZIP(), []int{12}
+	return file_meridian_v1_topology_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *LeaderRange) GetStart() []byte {
@@ -1140,7 +1240,7 @@ type WatchRequest struct {
 
 func (x *WatchRequest) Reset() {
 	*x = WatchRequest{}
-	mi := &file_meridian_v1_topology_proto_msgTypes[13]
+	mi := &file_meridian_v1_topology_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1152,7 +1252,7 @@ func (x *WatchRequest) String() string {
 func (*WatchRequest) ProtoMessage() {}
 
 func (x *WatchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_topology_proto_msgTypes[13]
+	mi := &file_meridian_v1_topology_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1165,7 +1265,7 @@ func (x *WatchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchRequest.ProtoReflect.Descriptor instead.
 func (*WatchRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_topology_proto_rawDescGZIP(), []int{13}
+	return file_meridian_v1_topology_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *WatchRequest) GetParts() bool {
@@ -1208,7 +1308,7 @@ type TopologyUpdate struct {
 
 func (x *TopologyUpdate) Reset() {
 	*x = TopologyUpdate{}
-	mi := &file_meridian_v1_topology_proto_msgTypes[14]
+	mi := &file_meridian_v1_topology_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1220,7 +1320,7 @@ func (x *TopologyUpdate) String() string {
 func (*TopologyUpdate) ProtoMessage() {}
 
 func (x *TopologyUpdate) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_topology_proto_msgTypes[14]
+	mi := &file_meridian_v1_topology_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1233,7 +1333,7 @@ func (x *TopologyUpdate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TopologyUpdate.ProtoReflect.Descriptor instead.
 func (*TopologyUpdate) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_topology_proto_rawDescGZIP(), []int{14}
+	return file_meridian_v1_topology_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *TopologyUpdate) GetMapVersion() uint64 {
@@ -1350,7 +1450,7 @@ const file_meridian_v1_topology_proto_rawDesc = "" +
 	"\x05epoch\x18\x05 \x01(\v2\x12.meridian.v1.EpochR\x05epoch\x120\n" +
 	"\breplicas\x18\x06 \x03(\v2\x14.meridian.v1.ReplicaR\breplicas\x12\x16\n" +
 	"\x06leader\x18\a \x01(\x04R\x06leader\x12\x12\n" +
-	"\x04term\x18\b \x01(\x04R\x04term\"\x92\x02\n" +
+	"\x04term\x18\b \x01(\x04R\x04term\"\xc9\x02\n" +
 	"\x04Node\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x12\n" +
 	"\x04uuid\x18\x02 \x01(\tR\x04uuid\x12\x18\n" +
@@ -1360,8 +1460,20 @@ const file_meridian_v1_topology_proto_rawDesc = "" +
 	"\x05alive\x18\x06 \x01(\bR\x05alive\x12+\n" +
 	"\x0flast_contact_ms\x18\a \x01(\x04H\x00R\rlastContactMs\x88\x01\x01\x125\n" +
 	"\bstanding\x18\b \x01(\x0e2\x19.meridian.v1.NodeStandingR\bstanding\x12\x12\n" +
-	"\x04name\x18\t \x01(\tR\x04nameB\x12\n" +
-	"\x10_last_contact_ms\"{\n" +
+	"\x04name\x18\t \x01(\tR\x04name\x125\n" +
+	"\bprogress\x18\n" +
+	" \x01(\v2\x19.meridian.v1.NodeProgressR\bprogressB\x12\n" +
+	"\x10_last_contact_ms\"\xb9\x01\n" +
+	"\fNodeProgress\x12\x14\n" +
+	"\x05stage\x18\x01 \x01(\tR\x05stage\x12\x1d\n" +
+	"\n" +
+	"done_bytes\x18\x02 \x01(\x04R\tdoneBytes\x12\x1b\n" +
+	"\tdue_bytes\x18\x03 \x01(\x04R\bdueBytes\x12\x1c\n" +
+	"\aleft_ms\x18\x04 \x01(\x04H\x00R\x06leftMs\x88\x01\x01\x12\x19\n" +
+	"\bstill_ms\x18\x05 \x01(\x04R\astillMs\x12\x12\n" +
+	"\x04text\x18\x06 \x01(\tR\x04textB\n" +
+	"\n" +
+	"\b_left_ms\"{\n" +
 	"\x15ListPartitionsRequest\x12\x1a\n" +
 	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\x12'\n" +
 	"\x0fpage_partitions\x18\x02 \x01(\rR\x0epagePartitions\x12\x1d\n" +
@@ -1456,7 +1568,7 @@ func file_meridian_v1_topology_proto_rawDescGZIP() []byte {
 }
 
 var file_meridian_v1_topology_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_meridian_v1_topology_proto_msgTypes = make([]protoimpl.MessageInfo, 16)
+var file_meridian_v1_topology_proto_msgTypes = make([]protoimpl.MessageInfo, 17)
 var file_meridian_v1_topology_proto_goTypes = []any{
 	(KeyKind)(0),                  // 0: meridian.v1.KeyKind
 	(Layout)(0),                   // 1: meridian.v1.Layout
@@ -1465,51 +1577,53 @@ var file_meridian_v1_topology_proto_goTypes = []any{
 	(*Replica)(nil),               // 4: meridian.v1.Replica
 	(*Partition)(nil),             // 5: meridian.v1.Partition
 	(*Node)(nil),                  // 6: meridian.v1.Node
-	(*ListPartitionsRequest)(nil), // 7: meridian.v1.ListPartitionsRequest
-	(*ListPartitionsReply)(nil),   // 8: meridian.v1.ListPartitionsReply
-	(*LocateRequest)(nil),         // 9: meridian.v1.LocateRequest
-	(*LocateReply)(nil),           // 10: meridian.v1.LocateReply
-	(*ListEndpointsRequest)(nil),  // 11: meridian.v1.ListEndpointsRequest
-	(*ListEndpointsReply)(nil),    // 12: meridian.v1.ListEndpointsReply
-	(*ListLeadersRequest)(nil),    // 13: meridian.v1.ListLeadersRequest
-	(*ListLeadersReply)(nil),      // 14: meridian.v1.ListLeadersReply
-	(*LeaderRange)(nil),           // 15: meridian.v1.LeaderRange
-	(*WatchRequest)(nil),          // 16: meridian.v1.WatchRequest
-	(*TopologyUpdate)(nil),        // 17: meridian.v1.TopologyUpdate
-	nil,                           // 18: meridian.v1.ListLeadersReply.AddressesEntry
-	(*Epoch)(nil),                 // 19: meridian.v1.Epoch
-	(*RouteHint)(nil),             // 20: meridian.v1.RouteHint
+	(*NodeProgress)(nil),          // 7: meridian.v1.NodeProgress
+	(*ListPartitionsRequest)(nil), // 8: meridian.v1.ListPartitionsRequest
+	(*ListPartitionsReply)(nil),   // 9: meridian.v1.ListPartitionsReply
+	(*LocateRequest)(nil),         // 10: meridian.v1.LocateRequest
+	(*LocateReply)(nil),           // 11: meridian.v1.LocateReply
+	(*ListEndpointsRequest)(nil),  // 12: meridian.v1.ListEndpointsRequest
+	(*ListEndpointsReply)(nil),    // 13: meridian.v1.ListEndpointsReply
+	(*ListLeadersRequest)(nil),    // 14: meridian.v1.ListLeadersRequest
+	(*ListLeadersReply)(nil),      // 15: meridian.v1.ListLeadersReply
+	(*LeaderRange)(nil),           // 16: meridian.v1.LeaderRange
+	(*WatchRequest)(nil),          // 17: meridian.v1.WatchRequest
+	(*TopologyUpdate)(nil),        // 18: meridian.v1.TopologyUpdate
+	nil,                           // 19: meridian.v1.ListLeadersReply.AddressesEntry
+	(*Epoch)(nil),                 // 20: meridian.v1.Epoch
+	(*RouteHint)(nil),             // 21: meridian.v1.RouteHint
 }
 var file_meridian_v1_topology_proto_depIdxs = []int32{
 	0,  // 0: meridian.v1.Keyspace.keys:type_name -> meridian.v1.KeyKind
 	1,  // 1: meridian.v1.Keyspace.layout:type_name -> meridian.v1.Layout
-	19, // 2: meridian.v1.Partition.epoch:type_name -> meridian.v1.Epoch
+	20, // 2: meridian.v1.Partition.epoch:type_name -> meridian.v1.Epoch
 	4,  // 3: meridian.v1.Partition.replicas:type_name -> meridian.v1.Replica
 	2,  // 4: meridian.v1.Node.standing:type_name -> meridian.v1.NodeStanding
-	5,  // 5: meridian.v1.ListPartitionsReply.partitions:type_name -> meridian.v1.Partition
-	3,  // 6: meridian.v1.ListPartitionsReply.keyspaces:type_name -> meridian.v1.Keyspace
-	5,  // 7: meridian.v1.LocateReply.partition:type_name -> meridian.v1.Partition
-	15, // 8: meridian.v1.ListLeadersReply.ranges:type_name -> meridian.v1.LeaderRange
-	18, // 9: meridian.v1.ListLeadersReply.addresses:type_name -> meridian.v1.ListLeadersReply.AddressesEntry
-	6,  // 10: meridian.v1.TopologyUpdate.nodes:type_name -> meridian.v1.Node
-	3,  // 11: meridian.v1.TopologyUpdate.keyspaces:type_name -> meridian.v1.Keyspace
-	5,  // 12: meridian.v1.TopologyUpdate.partitions:type_name -> meridian.v1.Partition
-	20, // 13: meridian.v1.TopologyUpdate.leaders:type_name -> meridian.v1.RouteHint
-	7,  // 14: meridian.v1.Topology.ListPartitions:input_type -> meridian.v1.ListPartitionsRequest
-	9,  // 15: meridian.v1.Topology.Locate:input_type -> meridian.v1.LocateRequest
-	16, // 16: meridian.v1.Topology.Watch:input_type -> meridian.v1.WatchRequest
-	11, // 17: meridian.v1.Topology.ListEndpoints:input_type -> meridian.v1.ListEndpointsRequest
-	13, // 18: meridian.v1.Topology.ListLeaders:input_type -> meridian.v1.ListLeadersRequest
-	8,  // 19: meridian.v1.Topology.ListPartitions:output_type -> meridian.v1.ListPartitionsReply
-	10, // 20: meridian.v1.Topology.Locate:output_type -> meridian.v1.LocateReply
-	17, // 21: meridian.v1.Topology.Watch:output_type -> meridian.v1.TopologyUpdate
-	12, // 22: meridian.v1.Topology.ListEndpoints:output_type -> meridian.v1.ListEndpointsReply
-	14, // 23: meridian.v1.Topology.ListLeaders:output_type -> meridian.v1.ListLeadersReply
-	19, // [19:24] is the sub-list for method output_type
-	14, // [14:19] is the sub-list for method input_type
-	14, // [14:14] is the sub-list for extension type_name
-	14, // [14:14] is the sub-list for extension extendee
-	0,  // [0:14] is the sub-list for field type_name
+	7,  // 5: meridian.v1.Node.progress:type_name -> meridian.v1.NodeProgress
+	5,  // 6: meridian.v1.ListPartitionsReply.partitions:type_name -> meridian.v1.Partition
+	3,  // 7: meridian.v1.ListPartitionsReply.keyspaces:type_name -> meridian.v1.Keyspace
+	5,  // 8: meridian.v1.LocateReply.partition:type_name -> meridian.v1.Partition
+	16, // 9: meridian.v1.ListLeadersReply.ranges:type_name -> meridian.v1.LeaderRange
+	19, // 10: meridian.v1.ListLeadersReply.addresses:type_name -> meridian.v1.ListLeadersReply.AddressesEntry
+	6,  // 11: meridian.v1.TopologyUpdate.nodes:type_name -> meridian.v1.Node
+	3,  // 12: meridian.v1.TopologyUpdate.keyspaces:type_name -> meridian.v1.Keyspace
+	5,  // 13: meridian.v1.TopologyUpdate.partitions:type_name -> meridian.v1.Partition
+	21, // 14: meridian.v1.TopologyUpdate.leaders:type_name -> meridian.v1.RouteHint
+	8,  // 15: meridian.v1.Topology.ListPartitions:input_type -> meridian.v1.ListPartitionsRequest
+	10, // 16: meridian.v1.Topology.Locate:input_type -> meridian.v1.LocateRequest
+	17, // 17: meridian.v1.Topology.Watch:input_type -> meridian.v1.WatchRequest
+	12, // 18: meridian.v1.Topology.ListEndpoints:input_type -> meridian.v1.ListEndpointsRequest
+	14, // 19: meridian.v1.Topology.ListLeaders:input_type -> meridian.v1.ListLeadersRequest
+	9,  // 20: meridian.v1.Topology.ListPartitions:output_type -> meridian.v1.ListPartitionsReply
+	11, // 21: meridian.v1.Topology.Locate:output_type -> meridian.v1.LocateReply
+	18, // 22: meridian.v1.Topology.Watch:output_type -> meridian.v1.TopologyUpdate
+	13, // 23: meridian.v1.Topology.ListEndpoints:output_type -> meridian.v1.ListEndpointsReply
+	15, // 24: meridian.v1.Topology.ListLeaders:output_type -> meridian.v1.ListLeadersReply
+	20, // [20:25] is the sub-list for method output_type
+	15, // [15:20] is the sub-list for method input_type
+	15, // [15:15] is the sub-list for extension type_name
+	15, // [15:15] is the sub-list for extension extendee
+	0,  // [0:15] is the sub-list for field type_name
 }
 
 func init() { file_meridian_v1_topology_proto_init() }
@@ -1519,13 +1633,14 @@ func file_meridian_v1_topology_proto_init() {
 	}
 	file_meridian_v1_types_proto_init()
 	file_meridian_v1_topology_proto_msgTypes[3].OneofWrappers = []any{}
+	file_meridian_v1_topology_proto_msgTypes[4].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_meridian_v1_topology_proto_rawDesc), len(file_meridian_v1_topology_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   16,
+			NumMessages:   17,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -1048,6 +1048,28 @@ class Node:
     #: Name that the operator gave to the node. Empty if it has none, if the answering node does not
     #: know it, and in all answers but those of the Admin service.
     name: str
+    #: How far the node has come, while it starts or receives replicas. Only in answers of the Admin
+    #: service.
+    progress: NodeProgress | None
+
+
+@dataclass(frozen=True)
+class NodeProgress:
+    """How far a node has come with its start, or with the replicas that it receives."""
+
+    #: What it does: `log` (reads its log, and is not `alive` yet), `replicas` (opens them) or
+    #: `catch_up`.
+    stage: str
+    #: Bytes that it has read or received.
+    done_bytes: int
+    #: These, and an estimate of what is left.
+    due_bytes: int
+    #: The estimated time that is left, in milliseconds. Left out: not known.
+    left_ms: int | None
+    #: Milliseconds since `done_bytes` has last grown.
+    still_ms: int
+    #: The same for people, as a sentence without the name of the node.
+    text: str
 
 
 @dataclass(frozen=True)
