@@ -12,6 +12,12 @@ use std::collections::BTreeSet;
 const OTHERS_ASKED: usize = 3;
 
 impl Node {
+    /// Drops what this node has heard from the nodes that have left the map.
+    pub fn forget_nodes(&self, is_forgotten: &dyn Fn(NodeId) -> bool) {
+        self.endpoint.forget(is_forgotten);
+        self.conditions.forget(is_forgotten);
+    }
+
     /// Where this node looks for other nodes, whichever they are: at its own address in the map, which another one may
     /// have now, at those of the placement driver, and at a few others by chance.
     #[must_use]

@@ -109,8 +109,7 @@ pub(crate) async fn upkeep() {
 async fn metrics(State(process): State<Arc<Process>>) -> impl IntoResponse {
     findings::publish(&process).await;
     process.publish_progress();
-    let handle = meridian_telemetry::install_metrics();
-    ([("content-type", "text/plain; version=0.0.4")], handle.render() + &meridian_telemetry::process::render())
+    ([("content-type", "text/plain; version=0.0.4")], meridian_telemetry::render_metrics())
 }
 
 async fn livez(State(process): State<Arc<Process>>) -> (StatusCode, String) {

@@ -384,6 +384,7 @@ async fn start_process(
         env::spawn(health::log_progress(Arc::clone(&process)));
         env::spawn(access::openness::publish(Arc::clone(&process)));
         env::spawn(Arc::clone(&process).keep_starts());
+        env::spawn(process::forgotten::run(Arc::clone(&process)));
     });
     let handle = ServerHandle { process, address, http, switch, failed: failures };
     serve(handle, socket, etcd).await

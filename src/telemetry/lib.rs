@@ -6,6 +6,7 @@
 
 mod handles;
 mod lines;
+pub mod links;
 pub mod process;
 pub mod traces;
 
@@ -106,7 +107,7 @@ catalogue! {
     ADMISSION_LIMIT: gauge = "meridian_admission_limit";
     /// Repeated writes that were answered with the result of the first attempt instead of being applied again.
     DEDUPE_HITS_TOTAL: counter = "meridian_dedupe_hits_total";
-    /// Bytes of keys and values held by this node's replicas. Label `kind`: `rows` or `history`.
+    /// Bytes of keys and values held by this node's replicas. Label `kind`: `rows`, `history`, or `sessions` for remembered answers.
     MEM_BYTES: gauge = "meridian_mem_bytes";
     /// The memory of the process. Label `use`: `rows`, `history`, `sessions`, `log` or `other`.
     MEMORY_BYTES: gauge = "meridian_memory_bytes";
@@ -216,6 +217,12 @@ pub fn install_metrics() -> &'static PrometheusHandle {
         gauge!(PROCESS_START_TIME_SECONDS).set(meridian_env::clock().wall_ms() as f64 / 1e3);
         handle
     })
+}
+
+/// All metrics, in the text format of Prometheus.
+#[must_use]
+pub fn render_metrics() -> String {
+    install_metrics().render() + &links::render() + &process::render()
 }
 
 fn describe(metric: &Metric) {

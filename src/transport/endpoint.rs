@@ -394,6 +394,11 @@ impl Endpoint {
         self.outbound.transport.feature_level()
     }
 
+    /// Drops the time of the last frame of the nodes that have left the map.
+    pub fn forget(&self, is_forgotten: &dyn Fn(NodeId) -> bool) {
+        self.contacts.lock().retain(|node, _| !is_forgotten(*node));
+    }
+
     /// Time since the last frame, for every node that ever sent one.
     #[must_use]
     pub fn contacts(&self) -> BTreeMap<NodeId, Duration> {

@@ -52,6 +52,11 @@ impl Links {
         known.unwrap_or_else(|| Arc::clone(self.0.write().entry(node).or_default()))
     }
 
+    /// Drops the links to the nodes that have left the map.
+    pub(crate) fn forget(&self, is_forgotten: &dyn Fn(NodeId) -> bool) {
+        self.0.write().retain(|node, _| !is_forgotten(*node));
+    }
+
     /// The figures of all links whose round trip is known.
     pub fn figures(&self) -> BTreeMap<NodeId, LinkFigures> {
         let links = self.0.read();

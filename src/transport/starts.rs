@@ -165,6 +165,16 @@ impl KnownStarts {
         numbered.map(|(node, known)| (*node, without_earlier(&known.latest))).collect()
     }
 
+    /// Drops the starts of the nodes that have left the map, unless they are still connected.
+    pub fn forget(&self, is_forgotten: &dyn Fn(NodeId) -> bool) {
+        let mut nodes = self.nodes.lock();
+        let before = nodes.len();
+        nodes.retain(|node, known| known.connections > 0 || !is_forgotten(*node));
+        if nodes.len() < before {
+            self.changed.notify_one();
+        }
+    }
+
     /// Waits until [`Self::latest`] has changed.
     pub async fn changed(&self) {
         self.changed.notified().await;

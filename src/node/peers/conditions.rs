@@ -106,6 +106,11 @@ impl Conditions {
         self.own.lock().encode_to_vec()
     }
 
+    /// Drops the conditions of the nodes that have left the map.
+    pub(crate) fn forget(&self, is_forgotten: &dyn Fn(NodeId) -> bool) {
+        self.others.lock().retain(|node, _| !is_forgotten(*node));
+    }
+
     /// Takes the condition of another node. An older release tells none.
     pub(crate) fn receive(&self, from: NodeId, told: &[u8]) {
         self.starts.forget(from);

@@ -9,7 +9,7 @@ use crate::{
     peers::{condition::Condition, liveness::PING_EVERY},
 };
 use meridian_base::key::NodeId;
-use meridian_placement::diagnosis::Kind;
+use meridian_placement::{Standing, diagnosis::Kind};
 use meridian_telemetry as telemetry;
 use std::{collections::BTreeSet, time::Duration};
 
@@ -104,14 +104,19 @@ impl Symptoms {
     fn look_at_links(&mut self, node: &Node, partners: &BTreeSet<NodeId>) {
         let mut links = node.endpoint.transport().links().figures();
         links.retain(|id, _| partners.contains(id) && node.liveness.is_alive(*id));
-        let before = std::mem::replace(&mut self.published, links.keys().copied().collect());
-        // A gauge cannot be removed, so that of a lost link becomes 0.
-        for id in before.union(&self.published) {
-            let link = links.get(id).copied().unwrap_or_default();
-            let round_trip = link.round_trip.unwrap_or_default();
-            metrics::gauge!(telemetry::LINK_ROUND_TRIP_SECONDS, "peer" => id.to_string()).set(round_trip);
-            metrics::gauge!(telemetry::LINK_FULL_SECONDS, "peer" => id.to_string()).set(link.full_for);
-        }
+        self.published.extend(links.keys());
+        let map = node.routing.map();
+        // The gauges of a lost link become 0, and go when their node is replaced or removed.
+        self.published.retain(|id| {
+            let is_present = map.standing_of(*id).is_none_or(Standing::is_present);
+            if is_present {
+                let link = links.get(id).copied().unwrap_or_default();
+                telemetry::links::set(*id, link.round_trip.unwrap_or_default(), link.full_for);
+            } else {
+                telemetry::links::remove(*id);
+            }
+            is_present
+        });
         let full = links.iter().filter(|(_, link)| link.full_for >= FULL_LINK_AFTER).take(REPORTED_MAX);
         node.conditions.update(|own| {
             for (to, link) in full.clone().filter(|(to, _)| !own.full_links.contains(&to.0)) {

@@ -7,6 +7,7 @@ pub(crate) mod audit;
 pub(crate) mod catch_up;
 pub(crate) mod data_parts;
 pub(crate) mod finished;
+pub(crate) mod forgotten;
 pub(crate) mod forming_state;
 pub(crate) mod lifecycle;
 pub(crate) mod memory;

@@ -66,6 +66,16 @@ impl Names {
         }
     }
 
+    /// Drops the names of the nodes that have left the map.
+    pub(crate) fn forget(&self, is_forgotten: &dyn Fn(NodeId) -> bool) {
+        let mut known = self.known.lock();
+        let before = known.len();
+        known.retain(|node, _| !is_forgotten(NodeId(*node)));
+        if known.len() < before {
+            self.keep(&known);
+        }
+    }
+
     /// The name of a node, or an empty string.
     pub(crate) fn of(&self, node: u64) -> String {
         self.known.lock().get(&node).cloned().unwrap_or_default()

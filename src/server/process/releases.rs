@@ -25,6 +25,11 @@ impl Releases {
         }
     }
 
+    /// Drops the releases of the nodes that have left the map.
+    pub(crate) fn forget(&self, is_forgotten: &dyn Fn(NodeId) -> bool) {
+        self.0.lock().retain(|node, _| !is_forgotten(*node));
+    }
+
     /// The release of a node, or an empty text.
     pub(crate) fn of(&self, node: NodeId) -> String {
         self.0.lock().get(&node).cloned().unwrap_or_default()

@@ -132,6 +132,16 @@ impl FrameServer {
         refusals.find_map(|error| Some((Conflict::of(&error)?, error)))
     }
 
+    /// Drops the lanes from and to the nodes that have left the map, and their starts, unless they are still connected.
+    pub fn forget(&self, is_forgotten: &dyn Fn(NodeId) -> bool) {
+        self.starts.forget(is_forgotten);
+        let mut lanes = self.lanes.lock();
+        lanes.retain(|(node, _), current| Arc::strong_count(current) > 1 || !is_forgotten(*node));
+        let is_unused = |node| is_forgotten(node) && lanes.range((node, 0)..(node, LANES)).next().is_none();
+        self.outgoing.peers.write().retain(|node, _| !is_unused(*node));
+        self.outgoing.links.forget(&is_unused);
+    }
+
     /// The lanes on which a node has connected.
     #[must_use]
     pub fn lanes(&self) -> Vec<(NodeId, u32)> {
