@@ -8,7 +8,7 @@
 //! * a replica is created only after the map that contains it is durable here. The exception are children of splits,
 //!   which the log of the parent creates ([`children`]);
 //! * a replica is destroyed only when a map that is new enough to contain its partition does not give it to this node
-//!   any more. Destroying it leaves a tombstone, so that its id is never used again.
+//!   any more. Destroying it leaves a tombstone, so that its id is never used again. [`leftovers`] destroys those that do not run.
 
 pub(super) mod start;
 
@@ -20,7 +20,7 @@ use super::{
     replicas::Replicas,
     reshape::{children, recovery},
 };
-use crate::upkeep::retention;
+use crate::upkeep::{leftovers, retention};
 use bytes::Bytes;
 use meridian_base::{
     error::{Error, Reason},
@@ -123,6 +123,9 @@ pub(super) async fn run(node: Weak<Node>, mut map: Arc<Map>, stored: VecDeque<st
         start::run(&this, &map, stored).await;
         this.ping_now.notify_one();
     }
+    if let Some(this) = node.upgrade() {
+        leftovers::remove_snapshots(&this.replicas).await;
+    }
     // Since when a newer map waits because this node still needs a replica that it removes.
     let mut behind_since = None;
     loop {
@@ -173,6 +176,7 @@ async fn follow(node: &Arc<Node>, map: &Arc<Map>) -> bool {
     // The list is made again, because a recovery in the loop above opens the new children of all partitions.
     let wanted = wanted_replicas(node, map).iter().map(|(partition, _)| partition.id).collect();
     destroy_unwanted(node, &wanted, map.version()).await;
+    leftovers::destroy_gone(&node.replicas, map).await;
     settled
 }
 

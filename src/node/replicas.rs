@@ -209,6 +209,16 @@ impl Replicas {
         self.recovered.lock().get(&(id, replica)).is_some_and(|found| found.vote.is_some())
     }
 
+    /// Whether the log had a tombstone of this replica when the node started.
+    pub(super) fn is_destroyed(&self, id: PartitionId, replica: ReplicaId) -> bool {
+        self.recovered.lock().get(&(id, replica)).is_some_and(|found| found.tombstone)
+    }
+
+    /// The replicas that are stored here and do not run.
+    pub(super) fn not_running(&self) -> Vec<(PartitionId, ReplicaId)> {
+        self.recovered.lock().iter().filter(|(_, found)| !found.tombstone).map(|(key, _)| *key).collect()
+    }
+
     /// Sets what the log contains of a replica that does not run.
     pub(super) fn set_recovered(&self, id: PartitionId, replica: ReplicaId, found: Recovered) {
         self.recovered.lock().insert((id, replica), found);

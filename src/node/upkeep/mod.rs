@@ -7,6 +7,7 @@ pub(crate) mod expiry;
 pub(crate) mod followers;
 pub(crate) mod heartbeat;
 mod host;
+pub(crate) mod leftovers;
 pub(crate) mod load_reports;
 mod memory;
 pub(crate) mod news;
