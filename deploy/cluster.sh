@@ -113,9 +113,17 @@ meridian() { "$BIN" --endpoints "$(addresses)" "$@"; }
 
 # Asks the cluster which nodes were removed, and keeps their ids in $DIR/removed, one a line. Ids are never reused.
 note_removed() {
-  local nodes
+  local nodes i id
   nodes=$(meridian node list -o json --deadline 5s 2>/dev/null) || return 0
   printf '%s\n' "$nodes" | grep -E '"standing":"(removed|gone)"' | sed 's/.*"id":\([0-9]*\).*/\1/' >"$DIR/removed" || true
+  # The list has a removed node for an hour only.
+  for ((i = 1; i <= NODES; i++)); do
+    id=$(id_at "$i")
+    if [ -z "$id" ] || [[ $nodes =~ \"id\":${id}[,}] ]]; then continue; fi
+    if [ "$(meridian node decommission "$id" --dry-run -o plain --deadline 5s 2>/dev/null)" = removed ]; then
+      printf '%s\n' "$id" >>"$DIR/removed"
+    fi
+  done
 }
 
 # Stops the processes of removed nodes: they no longer serve anything.

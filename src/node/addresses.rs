@@ -16,6 +16,8 @@ impl Node {
     pub fn forget_nodes(&self, is_forgotten: &dyn Fn(NodeId) -> bool) {
         self.endpoint.forget(is_forgotten);
         self.conditions.forget(is_forgotten);
+        self.liveness.hearsay.forget(is_forgotten);
+        self.board.lock().iter_mut().for_each(|board| board.forget(is_forgotten));
     }
 
     /// Where this node looks for other nodes, whichever they are: at its own address in the map, which another one may

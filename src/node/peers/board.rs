@@ -72,6 +72,16 @@ impl Board {
         }
     }
 
+    /// Drops the nodes that have left the map.
+    pub(crate) fn forget(&mut self, is_forgotten: &dyn Fn(NodeId) -> bool) {
+        let forgotten: Vec<NodeId> = self.nodes.keys().copied().filter(|node| is_forgotten(*node)).collect();
+        for node in forgotten {
+            self.nodes.remove(&node);
+            self.remove(&Topic::Node(node));
+        }
+        self.labels.retain(|node, _| !is_forgotten(*node));
+    }
+
     /// The latest state of a node that was posted.
     pub(crate) fn node(&self, node: NodeId) -> Option<&NodeNews> {
         self.nodes.get(&node)

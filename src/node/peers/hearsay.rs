@@ -37,6 +37,11 @@ impl Hearsay {
         }
     }
 
+    /// Drops the nodes that have left the map.
+    pub(crate) fn forget(&self, is_forgotten: &dyn Fn(NodeId) -> bool) {
+        self.0.write().nodes.retain(|node, _| !is_forgotten(*node));
+    }
+
     /// Calls `look` with the news of a node and their age. `None` if there are no valid ones.
     pub(crate) fn of<T>(&self, node: NodeId, look: impl FnOnce(&NodeNews, Duration) -> T) -> Option<T> {
         let told = self.0.read();

@@ -176,6 +176,11 @@ impl Status {
         self.node(id).is_some_and(|node| ["removed", "gone"].contains(&node.standing.as_str()))
     }
 
+    /// Adds a removed node that the cluster no longer lists.
+    pub(super) fn add_removed(&mut self, id: u64) {
+        self.nodes.push(Node { id, standing: "removed".to_owned(), ..Node::default() });
+    }
+
     /// The node that has this address now.
     pub(super) fn node_at(&self, endpoint: &str) -> Option<u64> {
         self.nodes.iter().find(|node| node.address == endpoint && !self.is_removed(node.id)).map(|node| node.id)

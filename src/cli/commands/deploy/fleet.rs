@@ -243,8 +243,17 @@ impl Fleet {
         Ok(reasons(stopped.filter_map(|id| Some((PartitionId(id.as_u64()?), "too few other members can follow")))))
     }
 
+    /// The status of the cluster. It lists a removed node for an hour only, so those of the hosts are asked for and added.
     pub(super) fn status(&self) -> anyhow::Result<Status> {
-        self.ask(&["cluster", "status"])
+        let mut status: Status = self.ask(&["cluster", "status"])?;
+        for id in self.survey.unlisted(&status) {
+            // It fails for a node that is newer than the map of the node that answers.
+            if self.change_node("decommission", id, &["--dry-run"]).is_ok_and(|answer| answer["standing"] == "removed")
+            {
+                status.add_removed(id);
+            }
+        }
+        Ok(status)
     }
 
     /// Calls `look` until it has a value. Its inner error says why it has none yet, and its outer error ends the wait.

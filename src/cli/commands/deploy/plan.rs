@@ -6,7 +6,10 @@ use super::{
     package::{Kind, Package, digest},
     spec::ports,
 };
-use std::{collections::BTreeMap, fmt};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+};
 
 pub(super) const NODE_TOML: &str = "/etc/meridian/node.toml";
 pub(super) const BACKUP_ENV: &str = "/etc/meridian/backup.env";
@@ -126,6 +129,15 @@ impl Survey {
             .get(self.name(at))
             .copied()
             .or_else(|| self.status.node_at(&spec.hosts[at].endpoint(spec.port())))
+    }
+
+    /// The nodes that the hosts have or had, and that a status does not list. They may have been removed long ago.
+    pub(super) fn unlisted(&self, status: &Status) -> BTreeSet<u64> {
+        let with_data = self.facts.iter().flatten().filter_map(|facts| match &facts.data {
+            Data::Member { cluster, node, .. } if *cluster == status.cluster_id => Some(*node),
+            _ => None,
+        });
+        with_data.chain(self.state.nodes.values().copied()).filter(|id| status.node(*id).is_none()).collect()
     }
 
     pub(super) fn role(&self, at: usize) -> Role {

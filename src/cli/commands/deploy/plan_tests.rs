@@ -181,6 +181,18 @@ fn a_removed_node_is_stopped_and_its_emptied_host_is_new() {
 }
 
 #[test]
+fn a_node_that_is_no_longer_listed_is_stopped_only_if_the_cluster_confirms_its_removal() {
+    let mut survey = running();
+    survey.status.cluster_id = "c".into();
+    assert!(survey.unlisted(&survey.status).is_empty());
+    survey.status.nodes.pop();
+    assert_eq!(survey.unlisted(&survey.status), [3].into());
+    assert_eq!(survey.role(2), Role::Member(3));
+    survey.status.add_removed(3);
+    assert_eq!(up(&survey).steps.concat(), [Step::Retire]);
+}
+
+#[test]
 fn backups_move_to_their_host_and_those_set_up_by_hand_stay() {
     let (mut survey, backup) = (running(), Backup { target: "/b".into(), ..Backup::default() });
     survey.state.spec.backup = Some(backup.clone());
