@@ -251,7 +251,7 @@ async fn run_replica(
     let machine = PartitionMachine::new(kv::Store::new(config), Arc::clone(&replicas.new_children));
     let machine = machine.counted_in(replicas.loaded(id));
     // The log can have more changes than the node may remember.
-    machine.watchers().set_history_bytes_max(retention::SHARE_MIN.max(node.admission.history_bytes_max(0, 0, 0)));
+    machine.watchers().set_history_bytes_max(retention::SHARE_MIN.max(node.admission.memory.history_bytes_max()));
     let group = replicas.open(id, replica, machine).await?;
     env::spawn(leaders::watch(Arc::downgrade(node), group.clone()));
     replicas.add_partition(map.version(), group);

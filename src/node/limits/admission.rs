@@ -260,10 +260,6 @@ impl Admission {
         self.budgets.watch_window_ms
     }
 
-    pub(crate) fn history_bytes_max(&self, _: u64, _: u64, _: u64) -> u64 {
-        self.memory.history_bytes_max()
-    }
-
     /// Whether the memory limit is reached.
     pub(crate) fn is_full(&self) -> bool {
         self.memory.is_full()

@@ -133,7 +133,7 @@ impl Rule {
             return Verdict { below_ceiling, headroom: below_ceiling.max(HEADROOM_MIN), is_at_ceiling: false };
         }
         let short_since = *self.short_since.get_or_insert(now);
-        let is_at_ceiling = resident >= ceiling || now.saturating_sub(short_since) >= GRACE;
+        let is_at_ceiling = now.saturating_sub(short_since) >= GRACE;
         Verdict { below_ceiling, headroom: 0, is_at_ceiling }
     }
 }
@@ -171,7 +171,7 @@ mod tests {
         let cases = [
             // why, limit, what the kernel allows, is alone, stored, resident
             ("below the setting's ceiling", 256, 9_000, true, 100, 300, Open),
-            ("near it", 256, 9_000, true, 100, 305, Short),
+            ("near it", 256, 9_000, true, 100, 305, Full),
             ("at it", 256, 9_000, true, 100, 312, Full),
             ("a large limit", 1_024, 9_000, true, 900, 1_130, Open),
             ("a large limit, at its ceiling", 1_024, 9_000, true, 900, 1_176, Full),
@@ -188,8 +188,11 @@ mod tests {
         ];
         for (why, limit, allowed, is_alone, stored, resident, expected) in cases {
             let bounds = bounds(limit, allowed, is_alone);
-            let verdict = Rule::default().judge(&bounds, &reading(stored, resident), Duration::ZERO);
-            assert_eq!(state(verdict), expected, "{why}");
+            let mut rule = Rule::default();
+            let [first, later] =
+                [Duration::ZERO, GRACE].map(|now| rule.judge(&bounds, &reading(stored, resident), now));
+            assert_eq!(state(first), if expected == Full { Short } else { Open }, "{why}");
+            assert_eq!(state(later), expected, "{why}");
         }
     }
 
@@ -217,7 +220,7 @@ mod tests {
             ("new rows fill them", 10, 220, 304, Open),
             ("all holes are filled", 11, 226, 304, Short),
             ("more rows are deleted", 12, 100, 304, Open),
-            ("new rows do not fit into the holes", 13, 108, 312, Full),
+            ("new rows do not fit into the holes", 13, 108, 312, Short),
             ("the holes are returned", 14, 108, 140, Open),
         ];
         let mut rule = Rule::default();
@@ -231,7 +234,7 @@ mod tests {
     #[test]
     fn replicas_raise_the_ceiling_and_a_node_that_holds_little_limits_its_load() {
         let judge = |reading: Reading| Rule::default().judge(&bounds(64, 9_000, true), &reading, Duration::ZERO);
-        assert_eq!(state(judge(reading(50, 200))), Full);
+        assert_eq!(state(judge(reading(50, 200))), Short);
         assert_eq!(state(judge(Reading { replicas: 1_000, ..reading(50, 200) })), Open);
         assert_eq!(judge(reading(1, 20)).headroom, 100 * MIB);
         assert_eq!(judge(reading(1, 200)).headroom, LITTLE_HEADROOM);
