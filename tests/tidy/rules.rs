@@ -49,6 +49,7 @@ const LABELS: &[&str] = &[
     "reason",
     "role",
     "state",
+    "use",
     "version",
 ];
 

@@ -26,6 +26,18 @@ fn load_to_pb(load: PartitionLoad) -> v1::PartitionLoad {
     v1::PartitionLoad { bytes, rows, reads_per_s, writes_per_s, traffic_per_s, memory_bytes, answer_bytes }
 }
 
+pub(super) const fn memory_to_pb(uses: node::MemoryUse) -> v1::NodeMemory {
+    v1::NodeMemory {
+        rows_bytes: uses.rows,
+        history_bytes: uses.history,
+        sessions_bytes: uses.sessions,
+        log_bytes: uses.log,
+        other_bytes: uses.other,
+        used_bytes: uses.used,
+        limit_bytes: uses.limit,
+    }
+}
+
 fn entry_to_pb(entry: DecisionRecord) -> v1::Decision {
     let DecisionRecord { wall_ms, what, why, result, times, .. } = entry;
     v1::Decision { unix_ms: wall_ms, what, why, result, times }

@@ -128,15 +128,7 @@ impl AdminService {
             leaders: leaders.get(&other.id).copied().unwrap_or(0),
             release: self.0.release_of(&node, other.id),
             round_trip_us: node.liveness().round_trip(other.id).map(|time| time.as_micros() as u64),
-            memory: node.memory_use_of(other.id).map(|uses| v1::NodeMemory {
-                rows_bytes: uses.rows,
-                history_bytes: uses.history,
-                sessions_bytes: uses.sessions,
-                log_bytes: uses.log,
-                other_bytes: uses.other,
-                used_bytes: uses.used,
-                limit_bytes: uses.limit,
-            }),
+            memory: node.memory_use_of(other.id).map(explain::memory_to_pb),
         };
         Ok(v1::ListNodesReply { nodes: map.nodes().values().map(status).collect() })
     }
