@@ -153,7 +153,7 @@ impl Store {
         }
         let (table, all) = (&self.state.table, Span::all());
         let rows: Vec<(&[u8], u64)> = if table.len() > SPLIT_ROWS_READ_MAX {
-            table.sample().collect()
+            table.sample(self.layout())
         } else {
             table.range(&all).map(|row| (row.key(), row.size())).collect()
         };

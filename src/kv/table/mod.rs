@@ -153,10 +153,10 @@ impl Table {
         self.rows.count(keys_of(span))
     }
 
-    /// The keys of about a hundredth of the rows, in order, each with the estimated bytes of the rows from there to the
-    /// next one.
-    pub(super) fn sample(&self) -> impl Iterator<Item = (&[u8], u64)> {
-        self.rows.sample().map(|(row, rows)| (row.key(), row.size() * rows as u64))
+    /// The keys of at most about a hundredth of the rows, in order, each with the estimated bytes of the rows from there to the
+    /// next one. The tokens of a hashed table are spread at random, so it needs more of them.
+    pub(super) fn sample(&self, layout: Layout) -> Vec<(&[u8], u64)> {
+        self.rows.sample(layout == Layout::Ordered)
     }
 
     /// Stores a row. Returns whether it replaces one.

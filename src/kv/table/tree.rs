@@ -23,6 +23,9 @@ use meridian_base::{invariant, key::Version};
 /// A block that has lost most of its rows is merged with a neighbour, if both together weigh no more than this.
 const MERGED_WEIGHT_MAX: u64 = BLOCK_WEIGHT_MAX * 3 / 4;
 
+/// The sums of this many blocks show the middle of the rows to about a percent.
+const SAMPLED_BLOCKS_MIN: usize = 100;
+
 /// Most rows that are prefetched together.
 pub const PREFETCH_ROWS_MAX: usize = 16;
 
@@ -417,11 +420,18 @@ impl Tree {
         latest.max().unwrap_or(0)
     }
 
-    /// The first row of each leaf, with the number of rows in the leaf.
-    pub(super) fn sample(&self) -> impl Iterator<Item = (StoredRow<'_>, usize)> {
-        self.blocks.iter().flat_map(|block| {
-            block.leaves.iter().filter_map(|leaf| Some((block.buffers.get(*leaf.places().first()?), leaf.len())))
-        })
+    /// Some keys in order, each with the bytes of the rows from there to the next one. These are the first key of each leaf, with
+    /// an estimate. If the sample `may_be_coarse` and there are enough blocks, they are the first key of each block.
+    pub(super) fn sample(&self, may_be_coarse: bool) -> Vec<(&[u8], u64)> {
+        let is_coarse = may_be_coarse && self.blocks.len() >= SAMPLED_BLOCKS_MIN;
+        let mut sample = Vec::new();
+        for block in &self.blocks {
+            for leaf in block.leaves.iter().take(if is_coarse { 1 } else { usize::MAX }) {
+                let Some(row) = leaf.places().first().map(|place| block.buffers.get(*place)) else { continue };
+                sample.push((row.key(), if is_coarse { block.sums.bytes } else { row.size() * leaf.len() as u64 }));
+            }
+        }
+        sample
     }
 }
 

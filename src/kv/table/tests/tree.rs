@@ -72,6 +72,14 @@ fn a_count_a_split_and_the_deletion_of_a_range_read_only_blocks_at_the_ends() {
 }
 
 #[test]
+fn a_coarse_sample_reads_one_row_of_each_block_and_has_all_bytes() {
+    let tree = tree_of((0..ROWS).map(mix));
+    let read =
+        rows_read_by(|| assert_eq!(tree.sample(true).iter().map(|(_, bytes)| bytes).sum::<u64>(), tree.sums.bytes));
+    assert_eq!(read, tree.blocks.len() as u64);
+}
+
+#[test]
 fn expiry_looks_only_into_blocks_and_rows_that_may_be_due() {
     let mut tree = tree_of(0..ROWS);
     put(&mut tree, 100, Expiry { at_ms: 7, lease: 0 });
