@@ -76,4 +76,9 @@ func (c *Client) ClusterID() string { return *c.settings.cluster.id.Load() }
 func (c *Client) Address() string { return c.nodes.current.Load().address }
 
 // Close fails all calls, and ends all watches, mirrors and connections. Leases are not renewed any more.
-func (c *Client) Close() { c.cancel() }
+//
+// First it lets the cluster forget the answers to the latest writes. It waits for half a second at most.
+func (c *Client) Close() {
+	c.acknowledge()
+	c.cancel()
+}

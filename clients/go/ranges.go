@@ -199,7 +199,7 @@ func (k Keyspace) DeleteRange(ctx context.Context, keys Range, sessions ...*Sess
 	deletion := &pb.DeleteRangeRequest{Keyspace: k.name, Range: keys.keys, Session: &pb.WriteSession{}}
 	request := &pb.Request{Op: &pb.Request_DeleteRange{DeleteRange: deletion}}
 	reply := &pb.Reply{}
-	err := c.write(&k.client.sessions, request, deletion.Session, reply)
+	err := c.write(&k.client.sessions, request, deletion.Session, firstRow{}, reply)
 	for _, info := range reply.GetDeleteRange().GetInfos() {
 		k.client.observe(nil, info.SessionToken)
 		for _, session := range sessions {

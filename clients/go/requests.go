@@ -72,7 +72,7 @@ func (c call) ask(request *pb.Request) (*pb.Reply, *Error) {
 }
 
 // write sends a write under one sequence number, so that it is applied once. `number` is the session in the request.
-func (c call) write(sessions *writeSessions, request *pb.Request, number *pb.WriteSession, reply *pb.Reply) *Error {
+func (c call) write(sessions *writeSessions, request *pb.Request, number *pb.WriteSession, row firstRow, reply *pb.Reply) *Error {
 	c.isWrite = true
 	for count := 1; ; count++ {
 		session, err := sessions.next(&c, number)
@@ -83,6 +83,9 @@ func (c call) write(sessions *writeSessions, request *pb.Request, number *pb.Wri
 		err = c.send(request, reply)
 		isRefused := err != nil && (err.Kind == "SESSION_EXPIRED" || err.Kind == "SESSION_AHEAD")
 		sessions.finish(session, sequence, isRefused)
+		if err == nil {
+			sessions.note(session, number, row, reply)
+		}
 		// A new session knows nothing of earlier attempts, so it may repeat only a write that was not applied.
 		if !isRefused || err.Outcome != NotApplied || count == sessionsMax {
 			return err

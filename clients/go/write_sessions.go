@@ -19,6 +19,8 @@ const sessionAgeMax = 30 * time.Minute
 type writeSessions struct {
 	mu      sync.Mutex
 	current *writeSession
+	// The latest sessions, the oldest first.
+	latest []*writeSession
 	// Not nil while a call opens a session. It is closed when that has succeeded or failed.
 	opening chan struct{}
 }
@@ -29,6 +31,8 @@ type writeSession struct {
 	// The writes from `lowest` up to `next` may still be sent. `isOver` is a ring that marks those that have ended.
 	lowest, next uint64
 	isOver       [numbersMax]bool
+	// By the id of the partition.
+	remembered map[uint64]*answers
 }
 
 func (s *writeSession) hasRoom() bool {
@@ -54,13 +58,17 @@ func (w *writeSessions) next(c *call, number *pb.WriteSession) (*writeSession, *
 		w.mu.Lock()
 	}
 	defer w.mu.Unlock()
-	s := w.current
+	w.current.take(number)
+	return w.current, nil
+}
+
+// take sets the next number of the session.
+func (s *writeSession) take(number *pb.WriteSession) {
 	number.ClientId = s.opened.GetClientId()
 	number.Opened = s.opened.GetOpened()
 	number.Sequence = s.next
 	number.AcknowledgedBelow = s.lowest
 	s.next++
-	return s, nil
 }
 
 func (w *writeSessions) open(write *call) *Error {
@@ -70,6 +78,8 @@ func (w *writeSessions) open(write *call) *Error {
 	defer w.mu.Unlock()
 	if err == nil {
 		w.current = &writeSession{opened: reply.GetOpenSession(), began: time.Now(), lowest: 1, next: 1}
+		w.current.remembered = map[uint64]*answers{}
+		w.latest = append(w.latest[max(0, len(w.latest)+1-latestSessionsMax):], w.current)
 	}
 	close(w.opening)
 	w.opening = nil

@@ -274,9 +274,10 @@ func (k Keyspace) write(c call, w *Write) (Written, *Error) {
 	}
 	m := writers.Get().(*writer)
 	defer m.release()
-	way := k.client.leaders.route(k.name, m.prepare(k.name, w))
+	row := firstRow{k.name, m.prepare(k.name, w)}
+	way := k.client.leaders.route(row.keyspace, row.key)
 	c.first = way.link
-	err := c.write(k.client.sessionsFor(w.previous), &m.request, &m.number, &m.reply)
+	err := c.write(k.client.sessionsFor(w.previous), &m.request, &m.number, row, &m.reply)
 	way.confirm(m.info.Node, err)
 	if err != nil {
 		return Written{}, err
@@ -355,10 +356,11 @@ func (k Keyspace) Batch(ctx context.Context, writes ...Write) ([]Written, error)
 func (c call) writeAtomically(sessions *writeSessions, batch *pb.BatchRequest, lowest string) (*pb.BatchReply, *Error) {
 	batch.Atomic = true
 	batch.Session = &pb.WriteSession{}
-	way := c.client.leaders.route(batch.Keyspace, []byte(lowest))
+	row := firstRow{batch.Keyspace, []byte(lowest)}
+	way := c.client.leaders.route(row.keyspace, row.key)
 	c.first = way.link
 	reply := &pb.Reply{}
-	err := c.write(sessions, &pb.Request{Op: &pb.Request_Write{Write: batch}}, batch.Session, reply)
+	err := c.write(sessions, &pb.Request{Op: &pb.Request_Write{Write: batch}}, batch.Session, row, reply)
 	info := reply.GetBatch().GetTransaction().GetInfo()
 	if items := reply.GetBatch().GetItems(); len(items) > 0 {
 		info = items[0].GetWrite().GetInfo()

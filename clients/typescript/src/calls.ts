@@ -13,7 +13,7 @@ import { log } from './log.js';
 import type { CallOptions } from './options.js';
 import { PAUSE_MAX_MS, Pauses } from './pauses.js';
 import { sleep, within } from './signals.js';
-import { Numbers, SessionSlot } from './write-sessions.js';
+import { SessionSlot } from './write-sessions.js';
 
 /** The most time that a node gets for one attempt. */
 const ATTEMPT_MAX_MS = 3_600_000;
@@ -23,6 +23,8 @@ const CALL_BYTES = 1 << 10;
 const SESSIONS_MAX = 3;
 /** Only one retry in this time is logged. */
 const LOG_EVERY_MS = 1000;
+/** For how long `close` tries to connect and to acknowledge answers. */
+const ACKNOWLEDGE_MAX_MS = 1000;
 
 /** The limits of one call. */
 export interface Plan extends Caller {
@@ -158,7 +160,9 @@ export class Calls {
       const { numbers } = slot;
       const session = numbers.next();
       try {
-        return await this.send(plan, op(session), { place }, true);
+        const reply = await this.send(plan, op(session), { place }, true);
+        if (place) numbers.note(session, place, reply);
+        return reply;
       } catch (error) {
         const isRefusal = error instanceof MeridianError && ['SESSION_EXPIRED', 'SESSION_AHEAD'].includes(error.kind);
         if (!isRefusal) throw error;
@@ -170,6 +174,20 @@ export class Calls {
         numbers.finish(session);
       }
     }
+  }
+
+  /** Ends all calls and connections at once. So the answers are acknowledged over a connection of their own. */
+  close(): void {
+    if (this.life.signal.aborted) return;
+    const sessions = [...this.#plainWrites.latest, ...this.#writesWithRows.latest];
+    const deletions = sessions.flatMap((numbers) => numbers.takeAcknowledgements());
+    const address = this.home.link?.address;
+    this.life.abort();
+    if (deletions.length === 0 || !address) return;
+    const unobserved = { ...this.settings, onCall: undefined, onConnection: undefined };
+    const last = new Calls([address], { ...unobserved, clusterId: this.dialer.identity.id, oneConnection: true });
+    const sent = Promise.allSettled(deletions.map((deletion) => last.send(last.plan({}), { delete: deletion })));
+    void within(sent, ACKNOWLEDGE_MAX_MS).finally(() => last.life.abort());
   }
 
   /** The feature level that the home node has last named, or 0. That of the cluster may be higher already. */
@@ -217,7 +235,7 @@ export class Calls {
     const plan = this.plan({ timeoutMs });
     const body = Request.encode(Request.create({ openSession: {} })).finish();
     const done = this.retry(plan, (link, limitMs) => link.call(body, limitMs, plan))
-      .then(({ openSession }) => void (slot.numbers = new Numbers(openSession!)))
+      .then(({ openSession }) => void slot.begin(openSession!))
       .catch((error: MeridianError) => error)
       .finally(() => (slot.opening = undefined));
     return { plan, done };

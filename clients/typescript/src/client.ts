@@ -155,9 +155,13 @@ export class Client implements Disposable {
     return this.#calls.run('lease', '', options, (plan) => Lease.grant(this.#calls, ttlMs, plan));
   }
 
-  /** Fails all calls, and ends all watches, mirrors and connections. Leases are not renewed any more. */
+  /**
+   * Fails all calls, and ends all watches, mirrors and connections. Leases are not renewed any more.
+   *
+   * It also lets the cluster forget the answers to the latest writes. That keeps the process alive for up to a second.
+   */
   close(): void {
-    this.#calls.life.abort();
+    this.#calls.close();
   }
 
   [Symbol.dispose](): void {

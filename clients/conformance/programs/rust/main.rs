@@ -298,10 +298,18 @@ async fn scan(rows: &Keyspace, r: &Request) -> Answer {
 async fn run(r: &Request) -> Answer {
     match r.op.as_str() {
         "connect" => connect(r).await,
-        "close" => Ok(json!(drop(HELD.lock().remove(&client_key(&r.client))))),
+        "close" => close(&r.client).await,
         "cancel" => Ok(json!(with(&r.request.to_string(), future::AbortHandle::abort))),
         _ => run_call(named(&client_key(&r.client)), r).await,
     }
+}
+
+async fn close(name: &str) -> Answer {
+    let held = HELD.lock().remove(&client_key(name));
+    if let Some(client) = held.and_then(|client| client.downcast::<Client>().ok()) {
+        client.close().await;
+    }
+    Ok(Value::Null)
 }
 
 async fn keep_busy(client: &Client, rows: &Keyspace, r: &Request) -> Answer {

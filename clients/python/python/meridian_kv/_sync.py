@@ -116,6 +116,7 @@ class Client:
         """Ends all calls and connections. The client cannot be used afterwards.
 
         Releases that have begun go on for up to half a second. Locks that are still held end with their leases.
+        In that time the cluster is also told to forget the answers to the latest writes.
         """
         self._core.close()
 

@@ -7,8 +7,8 @@
 //! The client of an event loop may not block its thread, so the thread in the background runs all of its tasks. Requests
 //! that are submitted while it works wake it once.
 //!
-//! After the client was closed, that thread gives releases of locks a moment to finish. Then it drops all tasks, and with
-//! them all connections and dials.
+//! After the client was closed, that thread gives releases of locks and acknowledgements a moment to finish. Then it drops all
+//! tasks, and with them all connections and dials.
 
 use parking_lot::Mutex;
 use pyo3::{exceptions::PyOSError, prelude::*};

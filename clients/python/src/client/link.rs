@@ -68,6 +68,11 @@ impl Link {
         Self { builder, limits, cluster_id, runtime, attempt: Mutex::default(), client: OnceLock::new() }
     }
 
+    /// The client, once it has connected.
+    pub(super) fn connected(&self) -> Option<&Client> {
+        self.client.get()
+    }
+
     pub(super) fn is_connected(&self) -> bool {
         self.client.get().is_some()
     }

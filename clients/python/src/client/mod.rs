@@ -1,12 +1,14 @@
 //! A client: its settings, and its connection in each process.
 
 mod call;
+mod closing;
 mod connection;
 mod engine;
 mod link;
 mod mailbox;
 
 pub(crate) use call::{CONNECTING_MIN, Call, Deadline};
+pub(crate) use closing::is_any_closing;
 pub(crate) use engine::CLEAN_UP_MAX;
 pub(crate) use link::Link;
 
@@ -268,6 +270,9 @@ impl Core {
         if let State::Open(connection) = state
             && let Some(connection) = connection.get()
         {
+            if let Some(client) = connection.link.connected() {
+                closing::begin(&connection.engine, client.clone());
+            }
             connection.close();
         }
     }

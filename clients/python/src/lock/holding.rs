@@ -3,7 +3,7 @@
 //! All locks of the process are listed here, so that its exit can release them.
 
 use crate::{
-    client::{CLEAN_UP_MAX, Handle},
+    client::{CLEAN_UP_MAX, Handle, is_any_closing},
     process::OfProcess,
 };
 use meridian::client::{Error, Guard};
@@ -76,7 +76,7 @@ impl Holding {
     }
 }
 
-/// Releases all locks of this process, and waits a moment for the answers. Only for the exit.
+/// Releases all locks of this process, and waits a moment for that and for the clients that are being closed. Only for the exit.
 #[pyfunction]
 pub(crate) fn release_all() {
     let all: Vec<_> = ALL.lock().iter().filter_map(|holding| holding.get()?.upgrade()).collect();
@@ -85,7 +85,7 @@ pub(crate) fn release_all() {
         let _closed = holding.release();
     }
     let until = Instant::now() + CLEAN_UP_MAX;
-    while all.iter().any(|holding| holding.is_releasing()) && Instant::now() < until {
+    while (all.iter().any(|holding| holding.is_releasing()) || is_any_closing()) && Instant::now() < until {
         thread::sleep(LOOK_EVERY);
     }
 }

@@ -328,7 +328,11 @@ public final class Meridian implements AutoCloseable {
         return await("lease", "", plan -> Lease.grant(calls, plan, ttl));
     }
 
-    /** Fails all calls, and ends all watches, mirrors and connections. Leases are not renewed any more. */
+    /**
+     * Fails all calls, and ends all watches, mirrors and connections. Leases are not renewed any more.
+     *
+     * <p>First it lets the cluster forget the answers to the latest writes. It waits for half a second at most.
+     */
     @Override
     public void close() {
         calls.close();

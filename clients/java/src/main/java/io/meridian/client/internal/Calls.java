@@ -14,9 +14,11 @@ import java.util.Set;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.Future;
+import java.util.concurrent.TimeUnit;
 import java.util.concurrent.atomic.AtomicLong;
 import java.util.function.Function;
 import java.util.function.Supplier;
+import java.util.stream.Stream;
 
 /** Makes the calls of one client, and the waits between them. */
 public final class Calls {
@@ -24,6 +26,8 @@ public final class Calls {
     private static final int CALL_BYTES = 1 << 10;
     /** A write tries this many sessions. Partitions refuse old ones, and those of a node with a wrong clock. */
     private static final int SESSIONS_MAX = 3;
+    /** The longest wait of {@link #close}. */
+    private static final long CLOSE_MAX_MS = 500;
 
     /** A write that has no number yet, with its approximate size. */
     public record Outgoing(long bytes, boolean returnsRows, Function<WriteSession, Request.Builder> request) {}
@@ -74,9 +78,22 @@ public final class Calls {
     }
 
     public void close() {
+        acknowledge();
         isClosed = true;
         lives.forEach(life -> life.complete(Errors.cancelled()));
         nodes.close();
+    }
+
+    /** Lets the partitions forget the answers to all writes that are over. If that fails, they end with their session. */
+    private void acknowledge() {
+        CompletableFuture<?>[] sent = Stream.of(plainSessions, sessionsWithRows)
+                .flatMap(sessions -> sessions.takeAcknowledgements().stream())
+                .map(deletion -> send(new Plan(timeout), deletion, true, null))
+                .toArray(CompletableFuture<?>[]::new);
+        CompletableFuture.allOf(sent)
+                .exceptionally(failure -> null)
+                .completeOnTimeout(null, CLOSE_MAX_MS, TimeUnit.MILLISECONDS)
+                .join();
     }
 
     /** Whether the call is cancelled, or the client is closed. */
@@ -201,8 +218,12 @@ public final class Calls {
         }
         Request numbered = request.apply(number).build();
         return send(plan, numbered, true, count == 1 ? routeOf(numbered) : null)
-                .whenComplete(
-                        (reply, thrown) -> session.finish(number, thrown != null && isRefusal(Errors.unwrap(thrown))))
+                .whenComplete((reply, thrown) -> {
+                    session.finish(number, thrown != null && isRefusal(Errors.unwrap(thrown)));
+                    if (reply != null) {
+                        session.note(number, numbered, reply);
+                    }
+                })
                 .exceptionallyCompose(thrown -> {
                     MeridianException error = Errors.unwrap(thrown);
                     // A new session knows nothing of earlier attempts. It may repeat only a write that was not applied.

@@ -62,16 +62,27 @@ final class Leaders {
 
     /** Null for a request that has no single leader, or whose leader is not known. */
     Route route(Request request) {
+        Place place = placeOf(request);
+        return place == null ? null : route(place.keyspace, place.key);
+    }
+
+    /** The row by which a request finds its partition. */
+    record Place(String keyspace, ByteString key) {}
+
+    /** Null for a request without such a row. */
+    static Place placeOf(Request request) {
         return switch (request.getOpCase()) {
-            case GET -> route(request.getGet().getKeyspace(), request.getGet().getKey());
-            case PUT -> route(request.getPut().getKeyspace(), request.getPut().getKey());
+            case GET ->
+                new Place(request.getGet().getKeyspace(), request.getGet().getKey());
+            case PUT ->
+                new Place(request.getPut().getKeyspace(), request.getPut().getKey());
             case DELETE ->
-                route(request.getDelete().getKeyspace(), request.getDelete().getKey());
+                new Place(request.getDelete().getKeyspace(), request.getDelete().getKey());
             case INCREMENT ->
-                route(
+                new Place(
                         request.getIncrement().getKeyspace(),
                         request.getIncrement().getKey());
-            case WRITE -> route(request.getWrite());
+            case WRITE -> placeOf(request.getWrite());
             default -> null;
         };
     }
@@ -87,16 +98,16 @@ final class Leaders {
         return peers.keySet().stream();
     }
 
-    private Route route(BatchRequest batch) {
+    private static Place placeOf(BatchRequest batch) {
         if (batch.getTransaction().getWritesCount() > 0) {
             // The writes of a transaction are sorted.
             KeyedItem lowest = batch.getTransaction().getWrites(0);
-            return route(lowest.getKeyspace(), keyOf(lowest.getItem()));
+            return new Place(lowest.getKeyspace(), keyOf(lowest.getItem()));
         }
         return batch.getItemsList().stream()
                 .map(Leaders::keyOf)
                 .min(ORDER)
-                .map(key -> route(batch.getKeyspace(), key))
+                .map(key -> new Place(batch.getKeyspace(), key))
                 .orElse(null);
     }
 

@@ -1,9 +1,12 @@
 package io.meridian.client.internal;
 
 import io.meridian.v1.OpenSessionReply;
+import io.meridian.v1.Reply;
+import io.meridian.v1.Request;
 import io.meridian.v1.WriteSession;
 import java.time.Duration;
 import java.util.HashSet;
+import java.util.List;
 import java.util.Set;
 
 /** Gives writes their numbers in one session. */
@@ -22,6 +25,7 @@ final class Numbers {
     private final OpenSessionReply session;
     private final long began = System.nanoTime();
     private final Set<Long> over = new HashSet<>();
+    private final Remembered remembered = new Remembered();
     /** The writes below this number have ended. */
     private long lowest = 1;
 
@@ -38,9 +42,10 @@ final class Numbers {
 
     /** Returns null if the write needs another session. */
     synchronized WriteSession next() {
-        if (!isUsable()) {
-            return null;
-        }
+        return isUsable() ? take() : null;
+    }
+
+    private WriteSession take() {
         return WriteSession.newBuilder()
                 .setClientId(session.getClientId())
                 .setOpened(session.getOpened())
@@ -56,5 +61,18 @@ final class Numbers {
         while (over.remove(lowest)) {
             lowest++;
         }
+    }
+
+    /** Notes that a partition remembers the reply to this request. */
+    synchronized void note(WriteSession number, Request request, Reply reply) {
+        remembered.note(number, Leaders.placeOf(request), reply);
+    }
+
+    /** Returns the writes that let partitions forget the answers of this session. */
+    synchronized List<Request> takeAcknowledgements() {
+        return remembered.takeAcknowledgements().stream()
+                .map(deletion -> deletion.setSession(take()))
+                .map(deletion -> Request.newBuilder().setDelete(deletion).build())
+                .toList();
     }
 }
