@@ -12,7 +12,7 @@ use meridian_base::{
     key::{DRIVER, PartitionId, Replica, ReplicaId},
 };
 use meridian_log::Recovered;
-use meridian_raft::{Group, Machine, RaftHub, Role, Status};
+use meridian_raft::{Group, Machine, OpenError, RaftHub, Role, Status};
 use parking_lot::{Mutex, RwLock};
 use std::{collections::BTreeMap, io, sync::Arc};
 use tokio::sync::Notify;
@@ -122,10 +122,12 @@ impl Replicas {
     ) -> Result<Group<M>, Error> {
         let found = self.recovered.lock().remove(&(id, replica.id)).unwrap_or_default();
         let opened = Group::open(&self.raft, id, replica.id, &found, machine).await;
-        if opened.is_err() {
+        if let Err(error) = &opened {
+            // An earlier attempt may have purged entries that `found` still names.
+            let newer = matches!(error, OpenError::Log(_)).then(|| self.raft.recover(id, replica.id).ok()).flatten();
             // The next attempt needs it. Without its vote and its log, a replica could vote twice in a term, or lack
             // entries that it has acknowledged.
-            self.set_recovered(id, replica.id, found);
+            self.set_recovered(id, replica.id, newer.unwrap_or(found));
         }
         opened.map_err(|error| Error::new(Reason::Corrupt, error.to_string()))
     }
