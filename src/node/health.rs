@@ -2,7 +2,7 @@
 //!
 //! [`placement::diagnosis`] judges. This module gives it what the node knows.
 
-use super::{Node, PartitionMachine, limits::full::Full};
+use super::{Node, PartitionMachine, limits::full::Full, loading::successor};
 use meridian_base::key::{DRIVER, NodeId, PartitionId};
 use meridian_placement::{
     self as placement, Map, Standing,
@@ -145,21 +145,20 @@ pub fn is_starting(node: &Node, id: NodeId) -> bool {
         .is_some_and(|told| told.is_start() && told.advances())
 }
 
-/// The partitions in which this node has yet to take the place of the one that it replaces. If it has been given none of
-/// them for a minute, it waits no longer: the planner cannot or will not.
+/// The partitions in which this node has yet to take the place of the one that it replaces. Once it has had none of them
+/// coming for a minute, it waits no more: it has them all, or the planner cannot give it the rest.
 #[must_use]
 pub fn inherited(node: &Node) -> Vec<PartitionId> {
     let map = node.routing.map();
-    if placement::diagnosis::replaced_by(&map, node.id()).next().is_none() {
+    let waits = node.loading.inherited_at.lock().elapsed() < Duration::from_millis(STALLED_MS);
+    if !waits || !successor::is_successor(&map, node.id()) {
         return Vec::new();
     }
-    let awaited = placement::diagnosis::inherited(&map, &node_facts(node, &map));
-    let mut inherited_at = node.loading.inherited_at.lock();
+    let awaited = successor::awaited(&map, &node_facts(node, &map));
     if awaited.iter().any(|(_, is_given)| *is_given) {
-        *inherited_at = Instant::now();
+        *node.loading.inherited_at.lock() = Instant::now();
     }
-    let waits = inherited_at.elapsed() < Duration::from_millis(STALLED_MS);
-    awaited.into_iter().map(|(id, _)| id).filter(|_| waits).collect()
+    awaited.into_iter().map(|(id, _)| id).collect()
 }
 
 /// How far a replica of this node is behind its leader.

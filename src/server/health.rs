@@ -53,9 +53,9 @@ pub(crate) async fn log_progress(process: Arc<Process>) {
         }
         next_line = Some(now + LOG_EVERY);
         if progress.advances() {
-            tracing::info!(progress.done_bytes, progress.due_bytes, "this node {progress}");
+            tracing::info!(done_bytes = progress.done_bytes, due_bytes = progress.due_bytes, "this node {progress}");
         } else {
-            tracing::warn!(progress.done_bytes, progress.due_bytes, "this node {progress}");
+            tracing::warn!(done_bytes = progress.done_bytes, due_bytes = progress.due_bytes, "this node {progress}");
         }
     }
 }

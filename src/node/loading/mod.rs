@@ -8,6 +8,7 @@
 
 mod counter;
 mod meter;
+pub(crate) mod successor;
 
 pub(crate) use counter::Loaded;
 pub use meter::ProgressMeter;

@@ -40,7 +40,7 @@ impl Starts {
         let before = all.get(&from);
         let starts = before.map_or(1, |before| before.starts.saturating_add(u32::from(before.process != process)));
         let repeats = before.filter(|_| starts > STARTS_MAX);
-        let still = repeats.map_or(Duration::from_millis(progress.still_ms), Reported::still_for);
+        let still = repeats.map_or_else(|| Duration::from_millis(progress.still_ms), Reported::still_for);
         all.insert(from, Reported { at: Instant::now(), progress, process, starts, still });
     }
 

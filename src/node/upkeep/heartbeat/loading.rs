@@ -6,7 +6,7 @@
 
 use crate::{
     Node, health,
-    loading::{Loaded, ProgressMeter},
+    loading::{Loaded, ProgressMeter, successor::is_successor},
     upkeep::load_reports::query_driver,
 };
 use meridian_base::key::PartitionId;
@@ -14,7 +14,7 @@ use meridian_env as env;
 use meridian_placement::{
     Map, Partition,
     decisions::ExplainQuery,
-    diagnosis::{Progress, Stage, progress::UNREADY_LISTED_MAX, replaced_by},
+    diagnosis::{Progress, Stage, progress::UNREADY_LISTED_MAX},
 };
 use parking_lot::Mutex;
 use std::{
@@ -105,7 +105,7 @@ impl LoadingWatch {
             partition.target.iter().any(|one| one.node == me) && partition.members.iter().all(|one| one.node != me)
         };
         self.added = map.partitions_on(me).filter(is_added).map(|partition| partition.id).collect();
-        self.replaces_a_node = replaced_by(map, me).next().is_some();
+        self.replaces_a_node = is_successor(map, me);
     }
 
     /// The running replicas that have a part of a snapshot, and wait for the rest.
