@@ -333,7 +333,7 @@ define_settings! {
         snapshot_bytes: u64 = 16 << 20,
 
         /// Log of all partitions together while a node is written to, besides twice its rows. Above it, replicas write
-        /// snapshots early, and below half of it late. At least four times `raft.snapshot_bytes` is allowed.
+        /// snapshots early, and below half of it late. The log may always have four times `raft.snapshot_bytes`.
         // Logs of this size are replayed in a few seconds. On a node with few partitions, most rows are written to disk
         // once, in the log, and not a second time in a snapshot.
         #[setting("raft.log_node_bytes")]

@@ -70,6 +70,8 @@ struct Watched {
     replica: Weak<dyn Compacted>,
     /// Whether its snapshot takes one of the node's slots. The first snapshots of children have slots of their own.
     has_slot: bool,
+    /// Its last entry in the oldest segment, when it last held that on a node above its budget.
+    oldest_upto: u64,
 }
 
 /// The running replicas at one look, in the order of their groups.
@@ -112,7 +114,7 @@ impl Compactor {
 
     /// Looks after this replica until it stops.
     pub(crate) fn add(&self, group: PartitionId, id: ReplicaId, replica: Weak<dyn Compacted>) {
-        self.watched.lock().insert(group, Watched { id, replica, has_slot: false });
+        self.watched.lock().insert(group, Watched { id, replica, has_slot: false, oldest_upto: 0 });
     }
 
     pub(crate) fn note_absent(&self, nodes: impl IntoIterator<Item = NodeId>) {
@@ -159,7 +161,8 @@ impl Compactor {
             if is_round {
                 replica.next_round();
             }
-            let Some(facts) = replica.facts() else { return false };
+            let Some(mut facts) = replica.facts() else { return false };
+            facts.holds_oldest = replica.snapshot_index() < watched.oldest_upto;
             watched.has_slot &= facts.is_taking();
             seen.slots_taken += usize::from(watched.has_slot);
             seen.keys.push((*group, watched.id));
@@ -173,6 +176,7 @@ impl Compactor {
     fn mark_holders(&self, seen: &mut Seen) {
         for holder in self.engine.usage().oldest {
             if let Ok(at) = seen.keys.binary_search(&(holder.group, holder.replica)) {
+                self.watched.lock().entry(holder.group).and_modify(|watched| watched.oldest_upto = holder.upto);
                 seen.facts[at].holds_oldest = seen.replicas[at].snapshot_index() < holder.upto;
             }
         }

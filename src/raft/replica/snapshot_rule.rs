@@ -108,7 +108,8 @@ pub(crate) struct ReplicaFacts {
     pub(crate) is_idle: bool,
     /// Something waits for its next snapshot: the parent of a child that has none, or a receiver.
     pub(crate) is_awaited: bool,
-    /// A snapshot would free its entries in the oldest segment of the node's log.
+    /// It held the oldest segment of the log when the node was above its budget, and has taken no snapshot since. All such
+    /// replicas take one, although the first ones bring the node below the budget: only then is the segment free.
     pub(crate) holds_oldest: bool,
 }
 
@@ -174,7 +175,7 @@ fn is_large(config: &RaftConfig, room: Room, replica: &ReplicaFacts, is_log_shor
     debt.bytes() >= least.max(1) && debt.cost() >= debt.rows / part
 }
 
-/// Whether the debts of a node exceed its budget. Only then does [`due`] ask who holds the oldest segment.
+/// Whether the debts of a node exceed its budget.
 pub(crate) fn is_over_budget(config: &RaftConfig, node: NodeFacts, replicas: &[ReplicaFacts]) -> bool {
     let rows = replicas.iter().map(|replica| replica.debt.rows).sum();
     replicas.iter().map(|replica| replica.debt.bytes()).sum::<u64>() > Budget::of(config, node, rows).bytes
@@ -206,14 +207,13 @@ pub(crate) fn due(config: &RaftConfig, node: NodeFacts, replicas: &[ReplicaFacts
     // The debt that stays when the running and the chosen snapshots are stored.
     let staying = replicas.iter().filter(|replica| !replica.is_taking());
     let mut rest: u64 = staying.map(|replica| replica.debt.bytes()).sum();
-    let is_over = rest > budget.bytes;
     let mut order: Vec<usize> = (0..replicas.len()).filter(|at| replicas[*at].readiness == Readiness::Ready).collect();
     order.sort_by_key(|at| Reverse((replicas[*at].is_awaited, replicas[*at].debt.bytes())));
     let mut due = Vec::new();
     for at in order {
         let replica = &replicas[at];
         let debt = replica.debt.bytes();
-        let is_pressed = rest > budget.bytes || (is_over && replica.holds_oldest);
+        let is_pressed = rest > budget.bytes || replica.holds_oldest;
         let cause = if replica.is_awaited {
             Cause::Awaited
         } else if is_large(config, node.room, replica, rest <= short_bytes) {
@@ -307,16 +307,17 @@ mod tests {
     #[test]
     fn small_partitions_share_the_budget_of_the_node() {
         let mut replicas = vec![written(0, 0, 8); 64];
-        replicas[7].holds_oldest = true;
-        replicas[9].holds_oldest = true;
         assert!(!is_over_budget(&config(), BUSY, &replicas));
         assert_eq!(due(&config(), BUSY, &replicas), [0; 0]);
         replicas[3] = written(0, 0, 9);
         assert!(is_over_budget(&config(), BUSY, &replicas));
-        assert_eq!(due(&config(), BUSY, &replicas), [3, 7, 9]);
+        assert_eq!(due(&config(), BUSY, &replicas), [3]);
         replicas[3].readiness = Readiness::Taking;
         assert_eq!(due(&config(), BUSY, &replicas), [0; 0], "the rest fits");
         assert_eq!(due(&config(), QUIET, &replicas).len(), 59, "32 MiB stay");
+        replicas[7].holds_oldest = true;
+        replicas[9].holds_oldest = true;
+        assert_eq!(due(&config(), BUSY, &replicas), [7, 9]);
     }
 
     #[test]

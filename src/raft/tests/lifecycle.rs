@@ -69,7 +69,7 @@ async fn the_log_of_an_idle_group_is_purged_although_it_is_smaller_than_the_stat
     let world = World::with_group(3, frugal()).await;
     let mut last = 0;
     for n in 0..200 {
-        last = world.write(&format!("key{n}"), "x".repeat(1_000)).await;
+        last = world.write(&format!("key{n}"), "x".repeat(4_000)).await;
     }
     let longest = world.groups.values().map(|group| group.status().log_bytes).max();
     assert!(longest > Some(60_000), "new rows add as much to the state as to the log: {longest:?}");
@@ -101,7 +101,6 @@ async fn a_replica_gets_entries_if_they_are_smaller_than_a_snapshot() {
     for n in [leader, behind] {
         world.groups[&n].snapshot_now(within(5_000)).await.unwrap();
     }
-    let had = world.groups[&behind].applied().index;
     world.crash(behind).await;
     for n in 0..200 {
         world.write(&format!("key{n}"), "y".repeat(1_000)).await;
@@ -111,8 +110,7 @@ async fn a_replica_gets_entries_if_they_are_smaller_than_a_snapshot() {
     assert!(status.log_bytes > world.config.log_bytes_max, "{status:?}");
     world.restart(behind).await;
     world.agree(world.write("x", 1).await).await;
-    let snapshot = world.groups[&behind].status().snapshot;
-    assert!(snapshot <= had, "it was sent a snapshot at {snapshot}");
+    assert_eq!(world.groups[&behind].snapshots_received(), 0);
 }
 
 #[tokio::test(start_paused = true)]
