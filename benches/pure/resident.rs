@@ -31,6 +31,9 @@ const CASES: [(&str, fn()); 9] = [
 ];
 
 fn main() {
+    if !cfg!(target_os = "linux") {
+        return println!("resident bytes are measured only on Linux");
+    }
     let wanted = std::env::args().nth(1).filter(|word| word != "--bench").unwrap_or_default();
     if let Some((_, case)) = CASES.iter().find(|(name, _)| *name == wanted) {
         println!("{wanted}");
