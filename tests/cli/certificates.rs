@@ -157,6 +157,36 @@ fn renewal_keeps_the_ca(judge: Judge) {
 }
 
 #[test]
+fn a_renewal_covers_users_and_names_those_that_it_cannot_renew() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    for made in ["new certs n1", "user certs kube", "user certs shop", "new other n1", "user other foreign"] {
+        ok(dir, made);
+    }
+    let users = dir.join("certs/users");
+    fs::rename(dir.join("other/users/foreign"), users.join("foreign")).unwrap();
+    fs::rename(users.join("shop"), users.join("renamed")).unwrap();
+    fs::remove_file(users.join("renamed/tls.key")).unwrap();
+    let read = || ["foreign", "kube", "renamed"].map(|user| fs::read(users.join(user).join("tls.crt")).unwrap());
+    let before = read();
+
+    let renewed = cert(dir, "renew certs --keep-ca -o plain");
+    assert!(renewed.status.success());
+    assert_eq!(renewed.stdout, b"certs/node\n", "scripts copy these folders to nodes");
+    let warning = String::from_utf8(renewed.stderr).unwrap();
+    assert!(warning.contains("another CA") && warning.contains("`meridian cert user certs foreign`"), "{warning}");
+    assert_eq!(Vec::from_iter(before.iter().zip(read()).map(|(old, new)| *old != new)), [false, true, true]);
+    assert_eq!(fs::metadata(users.join("renamed/tls.key")).unwrap().permissions().mode() & 0o777, 0o600);
+
+    ok(dir, "user certs foreign");
+    let listed = json(dir, "renew certs --keep-ca");
+    let names = Vec::from_iter(listed["users"].as_array().unwrap().iter().map(|user| &user["name"]));
+    assert_eq!(names, ["foreign", "kube", "shop"], "the subject counts, not the folder");
+    assert!(ok(dir, "renew certs --keep-ca").contains("wrote certs/users/kube"));
+    assert!(ok(dir, "renew certs").contains("`meridian cert user certs kube`"));
+}
+
+#[test]
 fn a_ca_is_replaced_in_steps_that_accept_each_other() {
     steps_accept_each_other(rustls_accepts);
 }

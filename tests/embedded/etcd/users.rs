@@ -9,7 +9,7 @@ use super::{
 use crate::{
     pki::{NODE, Wanted},
     ports::access::{Closed, add},
-    support::{Cluster, PATIENCE, eventually, virtual_time},
+    support::{Cluster, Metrics, PATIENCE, eventually, virtual_time},
 };
 use futures_util::future::join_all;
 use hyper_util::rt::TokioIo;
@@ -27,7 +27,7 @@ use meridian::{
     tls::{Certificates, NODE_NAME, Paths, Protocol},
 };
 use prost::Message;
-use std::sync::Arc;
+use std::{sync::Arc, time::UNIX_EPOCH};
 use tokio::time::timeout;
 use tonic::{Code, Status, transport::Endpoint};
 
@@ -475,7 +475,12 @@ async fn a_revoked_or_mistyped_login_does_not_go_on_in_the_default_store() {
 /// A client over TLS, with a certificate of this common name or without one.
 async fn encrypted(closed: &Closed, common_name: Option<&str>) -> Caller {
     // The library shows only a certificate with the name that it expects of nodes. So it takes the real name for that of the host.
-    let wanted = Wanted { name: "client", ..NODE };
+    encrypted_until(closed, common_name, NODE.until).await
+}
+
+/// The same, with a certificate that expires on this day.
+async fn encrypted_until(closed: &Closed, common_name: Option<&str>, until: &'static str) -> Caller {
+    let wanted = Wanted { name: "client", until, ..NODE };
     let folder = common_name.map(|name| closed.pki.issue_as(name, wanted, name));
     let certificates =
         Certificates::of_client(Paths { folder, ca_file: Some(closed.pki.path("ca.crt")) }, wanted.name).unwrap();
@@ -489,6 +494,38 @@ async fn encrypted(closed: &Closed, common_name: Option<&str>) -> Caller {
     };
     let endpoint = Endpoint::from_shared(format!("http://{address}")).unwrap();
     Caller { channel: endpoint.connect_with_connector(tower::service_fn(connect)).await.unwrap(), headers: Vec::new() }
+}
+
+#[tokio::test(start_paused = true)]
+async fn administrators_are_warned_of_a_client_certificate_that_expires_until_it_is_replaced() {
+    const METRIC: &str = "meridian_client_certificate_expires_seconds";
+    const TWO_WEEKS_S: f64 = 14.0 * 86_400.0;
+    let _time = virtual_time();
+    let metrics = Metrics::of_this_test();
+    let closed = Closed::start_with(1, with_port()).await;
+    let token = closed.add("kube", &[(Right::Write, "*", "")]).await;
+    let warning = async |client: &Client| {
+        let findings = client.admin().diagnose(&[]).await.unwrap().findings;
+        findings.into_iter().find(|one| one.kind == "client_certificate_expires").map(|one| one.text)
+    };
+    let day = rcgen::date_time_ymd(1970, 1, 8) + UNIX_EPOCH.elapsed().unwrap();
+    let next_week = &*format!("{}{:02}{:02}", day.year(), u8::from(day.month()), day.day()).leak();
+
+    let old = encrypted_until(&closed, Some("kube"), next_week).await;
+    old.put("k", "", 0).await.unwrap();
+    let text = eventually("the warning", async || warning(&closed.admin).await).await;
+    assert!(text.contains(r#"that of "kube" at 127.0.0.1 expires within"#), "{text}");
+    assert!(metrics.sum(METRIC) < TWO_WEEKS_S);
+    assert_eq!(warning(&closed.client().token(token).connect().await.unwrap()).await, None);
+    drop(old);
+    encrypted(&closed, Some("kube")).await.put("k", "", 0).await.unwrap();
+    eventually("the end of the warning", async || warning(&closed.admin).await.is_none().then_some(())).await;
+    assert!(metrics.sum(METRIC) > TWO_WEEKS_S);
+
+    let copy = closed.pki.issue_as("copy", Wanted { until: next_week, ..NODE }, "backups");
+    let _program = Client::builder(closed.cluster.addresses()).tls_dir(copy).connect().await.unwrap();
+    let text = eventually("the warning for the other port", async || warning(&closed.admin).await).await;
+    assert!(text.contains(r#""backups""#), "{text}");
 }
 
 #[tokio::test(start_paused = true)]
