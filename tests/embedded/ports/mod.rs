@@ -6,6 +6,7 @@ mod detours;
 mod encryption;
 mod quotas;
 mod reach;
+mod readiness;
 mod strangers;
 pub(crate) mod surface;
 mod thin_clients;

@@ -16,14 +16,14 @@ mod pki;
 use pki::{NODE, Pki, Wanted};
 
 /// Runs a command. Returns its output, as an error if it fails.
-fn run(fleet: &Fleet, line: &str) -> Result<String, String> {
+pub(crate) fn run(fleet: &Fleet, line: &str) -> Result<String, String> {
     let output = fleet.run(&Vec::from_iter(line.split_whitespace()));
     let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
     if output.status.success() { Ok(text) } else { Err(text) }
 }
 
 /// Waits until a text has these words.
-async fn shows(words: &str, text: impl Fn() -> String) {
+pub(crate) async fn shows(words: &str, text: impl Fn() -> String) {
     eventually(PATIENCE, words, || async {
         let text = text();
         text.contains(words).then_some(()).ok_or(text)
