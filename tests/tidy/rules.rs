@@ -45,6 +45,7 @@ const LABELS: &[&str] = &[
     "level",
     "method",
     "outcome",
+    "part",
     "peer",
     "reason",
     "role",
