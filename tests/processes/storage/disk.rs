@@ -1,5 +1,8 @@
 //! Disk usage while the same rows are overwritten again and again, and when they fill the disk.
 
+#[cfg(target_os = "linux")]
+mod long_log;
+
 use super::fleet::{Fleet, PATIENCE, eventually};
 use futures_util::{StreamExt as _, stream};
 use meridian::client::ErrorKind;
