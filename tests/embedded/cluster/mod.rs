@@ -2,6 +2,7 @@
 
 mod balance;
 mod dropped;
+mod ended;
 mod failures;
 mod healing;
 mod health;
