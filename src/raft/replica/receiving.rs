@@ -147,7 +147,7 @@ impl Receiving {
 
     fn size_of(&self, first: &SnapshotPiece) -> Size {
         let is_whole = (1..PIECE_BYTES).contains(&first.content.len());
-        let known = first.snapshot_bytes.or(is_whole.then(|| first.end()));
+        let known = first.snapshot_bytes.or_else(|| is_whole.then(|| first.end()));
         known.map_or_else(|| Size::Unknown { present: self.cell.snapshot_bytes() }, Size::Known)
     }
 
