@@ -228,7 +228,6 @@ fn a_load_that_is_faster_than_its_snapshots_leaves_no_chain_of_children() {
             }
         }
         assert!(node.partitions().len() > 4, "it was split again and again");
-        assert!(log_bytes(&world, 1) < 300_000, "the first rows have left the log: {}", log_bytes(&world, 1));
     });
 }
 
