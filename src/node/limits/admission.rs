@@ -52,8 +52,8 @@ const RETRY_MS: (u64, u64) = (10, 2_000);
 /// Time after which a client should repeat a write that was refused because a node or a quota is full. It is long,
 /// because rows must be deleted first.
 pub(crate) const RETRY_FULL_MS: u32 = 2_000;
-/// Time after which a client should repeat a write for which a node is short of memory. The next ping comes within 250 ms.
-const RETRY_SHORT_MS: u32 = 100;
+/// Time after which a client should repeat a write for which a node is short of memory. By then it has sent its next ping.
+const RETRY_SHORT_MS: u32 = 250;
 /// For this long, the members of a partition are not looked up again.
 const MEMBERS_KEPT: Duration = Duration::from_secs(1);
 /// The weight of a new value in a smoothed average is one eighth.

@@ -25,6 +25,8 @@ const LITTLE_HEADROOM: u64 = 32 * MIB;
 const REPLICA_BYTES: u64 = 100 << 10;
 /// Writes under way may always take this much, so that a load reaches the ceiling instead of slowing down for ever.
 const HEADROOM_MIN: u64 = 4 * MIB;
+/// Fewer deleted bytes make no room. Otherwise each session that ends would interrupt a shortage.
+const DELETED_MIN: u64 = 256 << 10;
 /// For how long a node is short of memory before it is full. The allocator returns freed memory within two seconds.
 const GRACE: Duration = Duration::from_secs(3);
 
@@ -126,7 +128,8 @@ impl Rule {
             ceiling - gap - resident
         } else {
             let stored_max = self.stored_max.insert(self.stored_max.unwrap_or(0).max(stored));
-            (*stored_max - stored).min(ceiling.saturating_sub(resident))
+            let deleted = *stored_max - stored;
+            if deleted < DELETED_MIN { 0 } else { deleted.min(ceiling.saturating_sub(resident)) }
         };
         if below_ceiling > 0 {
             self.short_since = None;
@@ -229,6 +232,14 @@ mod tests {
             let verdict = rule.judge(&bounds(256, 9_000, true), &reading(stored, resident), now);
             assert_eq!(state(verdict), expected, "{why}");
         }
+    }
+
+    #[test]
+    fn a_few_freed_bytes_make_no_room() {
+        let mut rule = Rule::default();
+        rule.judge(&bounds(256, 9_000, true), &reading(226, 304), Duration::ZERO);
+        let less = Reading { stored: 226 * MIB - 1_000, ..reading(226, 304) };
+        assert_eq!(state(rule.judge(&bounds(256, 9_000, true), &less, GRACE)), Full);
     }
 
     #[test]
