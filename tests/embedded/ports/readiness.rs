@@ -36,7 +36,7 @@ async fn a_successor_is_ready_when_it_has_all_replicas() {
         partition.group().snapshot_now(Instant::now() + Duration::from_secs(60)).await.unwrap();
     }
     replace(&mut cluster, 2).await;
-    let id = cluster.id_of(2);
+    let id = cluster.dev.node(2).unwrap().node().unwrap().id().0;
     let mut answers = Vec::new();
     let mut told = Vec::new();
     while let (503, why) = readyz(&cluster, 2).await {
