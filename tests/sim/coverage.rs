@@ -91,6 +91,7 @@ impl Coverage {
             "upgraded",
             "transfers/refused",
             "transfers/log-kept",
+            "memory/judged",
             "small-disks/refused",
             "small-disks/spared",
             "small-disks/stop-refused",

@@ -1,6 +1,6 @@
 //! Disks of a few megabytes, and a client that fills them.
 
-use super::{PAUSE, WITHIN, any_node, ask_any, create_keyspace, delete_all, ended, put, set_history};
+use super::{PAUSE, WITHIN, any_node, ask_any, create_keyspace, delete_all, ended, put, set_history, within};
 use crate::{
     client::{DEADLINE, Level, ask, get},
     verdict::{Failure, Failures},
@@ -146,20 +146,6 @@ async fn fill_and_delete(world: World, holder: Holder) {
         let _perhaps = ask_any(&world, Op::Snapshot(v1::SnapshotRequest { keyspaces: vec![KEYSPACE.into()] })).await;
     }
     delete_all(&world, KEYSPACE).await;
-}
-
-/// Repeats an attempt until it succeeds. Returns its last error if that takes too long.
-async fn within<F>(time: Duration, attempt: impl Fn() -> F) -> Result<(), String>
-where
-    F: Future<Output = Result<(), String>>,
-{
-    let until = Instant::now() + time;
-    loop {
-        match attempt().await {
-            Err(_) if Instant::now() < until => sleep(PAUSE).await,
-            result => return result,
-        }
-    }
 }
 
 impl Running {

@@ -1,12 +1,14 @@
-//! Small disks and histories in random plans, with the checks of what they promise.
+//! Small disks, scarce memory and histories in random plans, with the checks of what they promise.
 //!
 //! | choice | what happens | check |
 //! |---|---|---|
 //! | `histories` | the keyspaces of all workloads get a history | those of the workloads |
 //! | `disks` | a client fills the disks and deletes its rows again; other files fill single disks | writes work after the deletion, and beside one full disk |
+//! | `memory` | processes take more memory for a while | a full member stops puts but no deletes, and puts work again afterwards |
 //! | `past` | a keyspace with a history is emptied, so the cluster wants to merge it | its rows can still be read at an earlier time |
 
 mod disks;
+mod memory;
 mod past;
 
 #[cfg(debug_assertions)]
@@ -53,6 +55,8 @@ pub(crate) struct Room {
     pub(crate) histories: bool,
     pub(crate) disks: Option<SmallDisks>,
     pub(crate) past: bool,
+    #[serde(default)]
+    pub(crate) memory: Vec<memory::Swelling>,
 }
 
 impl Room {
@@ -63,6 +67,7 @@ impl Room {
             histories: rng.random_bool(0.25),
             disks: rng.random_bool(0.2).then_some(disks),
             past: rng.random_bool(0.1),
+            memory: memory::Swelling::draw(&mut stream(seed, "memory"), nodes, chaos_ms),
         }
     }
 }
@@ -71,6 +76,7 @@ impl Room {
 pub(crate) struct Running {
     world: World,
     disks: Option<disks::Running>,
+    memory: Option<memory::Running>,
     past: Option<JoinHandle<Option<u64>>>,
 }
 
@@ -86,6 +92,7 @@ pub(crate) fn start(world: &World, plan: &Arc<Plan>) -> Running {
     Running {
         world: world.clone(),
         disks: plan.room.disks.clone().map(|disks| disks::start(world, disks, plan.chaos_ms)),
+        memory: (!plan.room.memory.is_empty()).then(|| memory::start(world, plan.room.memory.clone())),
         past: plan.room.past.then(|| spawn(past::write_and_delete(world.clone()))),
     }
 }
@@ -101,6 +108,9 @@ impl Running {
         if let Some(disks) = self.disks {
             disks.check(failures).await;
         }
+        if let Some(memory) = self.memory {
+            memory.check(failures).await;
+        }
         if let Some(version) = written {
             past::check(&self.world, version, may_give_way, failures).await;
         }
@@ -111,6 +121,20 @@ async fn ended<T>(client: JoinHandle<T>, what: &str, failures: &Failures) -> Opt
     let result = timeout(WITHIN, client).await;
     // A panic is reported by itself.
     result.inspect_err(|_| failures.add(Failure::liveness(what, "its client has not ended"))).ok()?.ok()
+}
+
+/// Repeats an attempt until it succeeds. Returns its last error if that takes too long.
+async fn within<F>(time: Duration, attempt: impl Fn() -> F) -> Result<(), String>
+where
+    F: Future<Output = Result<(), String>>,
+{
+    let until = Instant::now() + time;
+    loop {
+        match attempt().await {
+            Err(_) if Instant::now() < until => sleep(PAUSE).await,
+            result => return result,
+        }
+    }
 }
 
 /// Any node that runs and belongs to the cluster.
