@@ -80,7 +80,6 @@ impl Coverage {
             "replicas-raised",
             "replicas-lowered",
             "budget/snapshots",
-            "budget/purges",
             "divided",
             "merged",
             "stands/draining",
