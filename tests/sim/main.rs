@@ -32,6 +32,7 @@ mod backups;
 mod client;
 mod command;
 mod coverage;
+mod ended;
 mod etcd;
 mod faults;
 mod features;

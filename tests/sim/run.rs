@@ -11,7 +11,7 @@
 //! Then checkers examine the answers that all clients got.
 
 use crate::{
-    backups,
+    backups, ended,
     faults::{
         Fault,
         nemesis::{Nemesis, split_points},
@@ -212,6 +212,7 @@ impl Course {
             features.check_at_rest().await;
             OptionFuture::from(plan.lasting.map(|lasting| lasting.run(world, &self.failures))).await;
             OptionFuture::from(plan.spell.map(|spell| spell.run(world, &self.failures))).await;
+            ended::forget_nodes(world, &self.failures).await;
         }
         watching.abort();
     }

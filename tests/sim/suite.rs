@@ -4,6 +4,7 @@
 use crate::{
     command,
     coverage::Coverage,
+    ended,
     etcd::{self, outages as etcd_outages},
     faults::{replica_counts, timings},
     plan::{KINDS, Plan},
@@ -53,6 +54,7 @@ pub(crate) fn trials() -> Vec<Trial> {
         disconnects::SCENARIOS,
         etcd::SCENARIOS,
         etcd_outages::SCENARIOS,
+        ended::SCENARIOS,
         everywhere::SCENARIOS,
         snapshots::SCENARIOS,
         splits::SCENARIOS,
