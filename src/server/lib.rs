@@ -368,7 +368,7 @@ async fn start_process(
         audit: process::audit::Audit::default(),
         switches: std::sync::OnceLock::new(),
         newcomers: port::newcomers::Newcomers::default(),
-        client_certificates: host::clients::ClientCertificates::default(),
+        client_certificates: process::client_certificates::ClientCertificates::default(),
         published_at: tokio::sync::Mutex::default(),
         passwords: passwords::Passwords::default(),
         identity: tokio::sync::Mutex::new(identity),

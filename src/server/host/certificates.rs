@@ -3,11 +3,12 @@
 //! A node that has had a wildcard certificate accepts such certificates until every node has told that it has none. So the
 //! nodes can get exact certificates one after the other, with or without restarts.
 
-use super::{
-    Faults, blocking,
-    clients::{EXPIRES_SOON_S, expires_within},
+use super::{Faults, blocking};
+use crate::{
+    Process,
+    access::encryption::WILDCARDS_FILE,
+    process::client_certificates::{EXPIRES_SOON_S, expires_within},
 };
-use crate::{Process, access::encryption::WILDCARDS_FILE};
 use meridian_env::Clock as _;
 use meridian_placement::diagnosis::{Kind, NodeFacts};
 use meridian_telemetry as telemetry;

@@ -7,7 +7,6 @@
 
 pub(crate) mod allocator;
 mod certificates;
-pub(crate) mod clients;
 mod descriptors;
 pub(crate) mod memory;
 mod names;

@@ -5,6 +5,7 @@
 
 pub(crate) mod audit;
 pub(crate) mod catch_up;
+pub(crate) mod client_certificates;
 pub(crate) mod data_parts;
 pub(crate) mod finished;
 pub(crate) mod forgotten;
@@ -150,7 +151,7 @@ pub(crate) struct Process {
     pub(super) changes: Arc<finished::PastChanges>,
     pub(super) audit: Audit,
     pub(super) newcomers: Newcomers,
-    pub(super) client_certificates: crate::host::clients::ClientCertificates,
+    pub(super) client_certificates: client_certificates::ClientCertificates,
     /// When the metrics of the whole cluster were set.
     pub(super) published_at: tokio::sync::Mutex<Option<tokio::time::Instant>>,
     pub(super) passwords: crate::passwords::Passwords,

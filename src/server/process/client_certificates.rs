@@ -20,7 +20,7 @@ use x509_cert::{Certificate, der::Decode as _};
 
 const DAY_S: i64 = 24 * 3_600;
 /// A certificate that ends within this time is reported.
-pub(super) const EXPIRES_SOON_S: i64 = 14 * DAY_S;
+pub(crate) const EXPIRES_SOON_S: i64 = 14 * DAY_S;
 /// Most certificates that a node remembers.
 const KEPT_MAX: usize = 256;
 /// A certificate without a connection is forgotten after this time. A job that runs once a day stays known.
@@ -98,14 +98,14 @@ impl ClientCertificates {
     }
 
     /// Takes all node certificates for replaced, because this node has got a new one. Other nodes and commands have used them.
-    pub(super) fn replace_those_of_nodes(&self) {
+    pub(crate) fn replace_those_of_nodes(&self) {
         for (_, usage) in self.0.lock().iter_mut().filter(|(shown, _)| shown.is_node) {
             usage.is_replaced = true;
         }
     }
 
     /// Forgets the certificates that are no longer in use, and names the first of the others if it expires soon.
-    pub(super) fn look(&self, now_s: i64) -> Option<(Kind, String)> {
+    pub(crate) fn look(&self, now_s: i64) -> Option<(Kind, String)> {
         let mut kept = self.0.lock();
         kept.retain(|_, usage| {
             if Arc::strong_count(&usage.connections) > 1 {
@@ -129,7 +129,7 @@ impl ClientCertificates {
 }
 
 /// The end of a sentence about a certificate with this much time left.
-pub(super) fn expires_within(left_s: i64) -> String {
+pub(crate) fn expires_within(left_s: i64) -> String {
     match left_s {
         ..0 => "has expired".to_owned(),
         0..DAY_S => "expires within a day".to_owned(),
