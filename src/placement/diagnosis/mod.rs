@@ -15,7 +15,6 @@
 //! | `causes` | the findings about hung disks, full and long links, and frequent elections |
 //! | [`progress`] | how far a node has come with its start or its transfers |
 //! | `loading` | the findings about such nodes |
-//! | `successor` | what a node has yet to get from the one that it replaces |
 //! | `host` | the findings about the surroundings of nodes |
 //! | `settings` | the findings about settings that differ between nodes |
 //! | `etcd` | the findings about the port of etcd's API |
@@ -34,7 +33,6 @@ mod loading;
 mod partition;
 pub mod progress;
 mod settings;
-mod successor;
 #[cfg(test)]
 mod tests;
 pub mod view;
@@ -48,7 +46,6 @@ pub use leader_zones::{is_led_in_zone, obstacle_to_zone};
 pub use partition::{explain, state_of};
 pub use progress::{Progress, Stage};
 pub use settings::SharedSetting;
-pub use successor::{inherited, replaced_by};
 pub use view::{Availability, View};
 pub use words::time as duration_text;
 

@@ -499,18 +499,3 @@ fn a_node_that_only_receives_new_replicas_leaves_the_cluster_healthy() {
     assert!(found.is_healthy());
     assert_eq!(found.changes(), ["n4 is catching up: 100 of 400 MiB, about 90 s left"]);
 }
-
-#[test]
-fn a_successor_awaits_the_replicas_that_can_be_given_to_it() {
-    let mut state = cluster_of(3);
-    let old = RegisterNode { ephemeral: true, previous: Some(NodeId(3)), ..process(3, "a") };
-    let new = RegisterNode { address: old.address.clone(), ..process(4, "a") };
-    state.apply(Command::RegisterNode(old)).unwrap();
-    state.apply(Command::RegisterNode(new)).unwrap();
-    let awaited =
-        |state: &State, lost: &[u64]| inherited(state.map(), &Facts { me: NodeId(4), ..without(state, lost, HOUR_MS) });
-    assert_eq!(awaited(&state, &[3]).len(), state.map().partitions().len());
-    assert_eq!(awaited(&state, &[2, 3]), [], "without a quorum, no replica can be given");
-    settle(&mut state, &liveness([1, 2, 4], &[]));
-    assert_eq!(awaited(&state, &[3]), []);
-}
