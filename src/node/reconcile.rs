@@ -2,7 +2,7 @@
 //!
 //! A group has little to do most of the time. When its leader or the map changes, [`next_task`] compares the two and
 //! returns the next thing to do: wait for a hand-over, change the members, split, merge, or report to the placement
-//! driver what the group has become. Then they are compared again.
+//! driver what the group has become. Then they are compared again. Followers only prepare their rows for a split.
 //!
 //! Tasks run at the same time, so that one that takes long, for example because a new member does not answer, delays no
 //! other group.
@@ -52,6 +52,8 @@ enum Task {
     ReportMembers { at: u64, members: Vec<Replica> },
     /// The members differ from the map but are not committed yet. Nothing signals the commit, so this is checked again.
     AwaitCommit,
+    /// Prepares the rows for the split that the map asks for. Followers do this, too.
+    SortForSplit,
     /// Writes the split that the map asks for to the log.
     Split,
     /// The group is the child of a split, and the map does not contain it yet. Reports it.
@@ -138,8 +140,11 @@ fn groups_with_tasks(node: &Node) -> Vec<(PartitionId, bool)> {
     ids.into_iter().filter_map(task).collect()
 }
 
-/// What to do next for a group. `None` if this node does not lead it, or it is as the map asks for.
+/// What to do next for a group. `None` if it is as the map asks for, or the rest is up to a leader on another node.
 fn next_task(node: &Node, map: &Map, id: PartitionId) -> Option<Task> {
+    if split::is_unsorted(node, map, id) {
+        return Some(Task::SortForSplit);
+    }
     let status = node.replicas.status(id).filter(|status| status.role == Role::Leader)?;
     let Some(partition) = map.partition(id) else {
         return children::parent_of(map, id).map(|parent| Task::ReportChild { parent });
@@ -178,6 +183,7 @@ async fn run_task(node: &Node, id: PartitionId) {
     let map = node.routing.map();
     match next_task(node, &map, id) {
         None | Some(Task::AwaitCommit) => {}
+        Some(Task::SortForSplit) => split::sort(node, &map, id).await,
         Some(Task::Split) => split::propose(node, &map, id).await,
         Some(Task::ReportChild { parent }) => split::report_child(node, parent, id).await,
         Some(Task::Merge(step)) => merge::take_step(node, &map, id, step).await,

@@ -65,6 +65,15 @@ impl Store {
         None
     }
 
+    /// Prepares the split of a hashed partition at position `at`, so that it need not read most rows. Copies one block of up to
+    /// 2 MiB, from key `from` on. Returns the key to go on from; `None` at the end. No row changes.
+    pub fn sort_for_split(&mut self, at: &[u8], from: &[u8]) -> Option<Bytes> {
+        if self.layout() == Layout::Ordered {
+            return None;
+        }
+        self.state.table.sort_for_split(at, from).map(Bytes::copy_from_slice)
+    }
+
     fn split(&mut self, split: &Split) -> Option<Child> {
         let whole = self.span().clone();
         if split.at <= whole.start || !whole.contains(&split.at) {

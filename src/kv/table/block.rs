@@ -13,6 +13,7 @@ use super::ends::earlier;
 use super::keys::SortedKeys;
 use super::leaf::{LEAF_ROWS, Leaf, LeafRows, Probe};
 use super::row::{CACHE_LINE_BYTES, Expiry, PREFETCH_LINES, PackedRow, RowRef, StoredRow};
+use super::sides::{MOVES, STAYS, Sides, side_of};
 use super::sums::{Memory, Sums, weight};
 use meridian_base::{invariant, key::Version};
 
@@ -147,7 +148,8 @@ impl Block {
     /// Stores a row. Returns the one that it replaces; with its content if that `is_needed`.
     pub(super) fn put(&mut self, probe: Probe<'_>, row: RowRef<'_>, is_needed: bool) -> Option<Gone> {
         let leaf_at = self.bounds.floor(probe.key);
-        self.count_in(leaf_at, Sums::of(probe.key, probe.crc, row), row.expiry);
+        let added = Sums::of(probe.key, probe.crc, row);
+        self.count_in(leaf_at, added, row.expiry);
         let leaf = &mut self.leaves[leaf_at];
         let Some(at) = leaf.find(probe, &self.buffers) else {
             let gap = Gap { leaf: leaf_at, at: leaf.rank(probe.key, &self.buffers) };
@@ -165,9 +167,16 @@ impl Block {
             row.version,
             before.version
         );
-        self.sums -= Sums::of(probe.key, probe.crc, before);
+        let replaced = Sums::of(probe.key, probe.crc, before);
+        self.sums -= replaced;
         let expiry = before.expiry;
         let (new_place, needed) = self.buffers.replace(*place, stored.bytes().len(), probe.key, row, is_needed);
+        if let Some(moving) = self.buffers.moving_sums(*place) {
+            *moving -= replaced;
+        }
+        if let Some(moving) = self.buffers.moving_sums(new_place) {
+            *moving += added;
+        }
         *place = new_place;
         self.compact_if_sparse();
         Some(Gone { expiry, row: needed })
@@ -239,8 +248,12 @@ impl Block {
         leaf.remove(at);
         let row = self.buffers.get(place).row();
         invariant!(version > row.version, "a removal is newer than its row");
-        self.sums -= Sums::of(probe.key, probe.crc, row);
+        let removed = Sums::of(probe.key, probe.crc, row);
+        self.sums -= removed;
         let gone = Gone { expiry: row.expiry, row: self.buffers.remove(place, is_needed) };
+        if let Some(moving) = self.buffers.moving_sums(place) {
+            *moving -= removed;
+        }
         self.note_removal(leaf_at, version);
         self.merge_leaf_if_small(leaf_at);
         self.compact_if_sparse();
@@ -295,26 +308,65 @@ impl Block {
         self.buffers.renew_large();
     }
 
-    /// Divides the rows between two blocks with the same lower bound: those that stay, and those whose keys `moves` accepts.
-    pub(super) fn partition(mut self, moves: impl Fn(&[u8]) -> bool) -> [Self; 2] {
-        let mut sides = [(); 2].map(|()| Self::new(self.lower().into()));
-        sides.iter_mut().for_each(|side| side.buffers = Buffers::with_room(self.buffers.live_bytes() / 2));
-        for leaf in &self.leaves {
-            leaf.places().iter().for_each(|place| self.buffers.prefetch(*place, 2));
-            for (tag, place) in leaf.tags().iter().zip(leaf.places()) {
-                let (key, row) = self.buffers.get(*place).parts();
-                let is_moved = moves(key);
-                // The sums of the rows that stay are the rest.
-                let sums = if is_moved { Sums::of(key, Probe::new(key).crc, row) } else { Sums::default() };
-                let expiry = row.expiry;
-                let side = &mut sides[usize::from(is_moved)];
-                let place = side.buffers.adopt(&mut self.buffers, *place);
-                side.push(*tag, place, sums, expiry);
+    /// Copies the small rows to new buffers, [by their sides](super::sides) in a hashed split at this position.
+    pub(super) fn sort_for_split(&mut self, at: &[u8]) {
+        let mut old = std::mem::take(&mut self.buffers);
+        let mut moving = Vec::new();
+        for leaf in &mut self.leaves {
+            leaf.places().iter().for_each(|place| old.prefetch(*place, 2));
+            for place in leaf.places_mut() {
+                if place.is_large() || side_of(old.key(*place), at) == STAYS {
+                    *place = self.buffers.adopt(&mut old, *place);
+                } else {
+                    moving.push(place);
+                }
             }
         }
-        self.sums -= sides[1].sums;
-        sides[0].sums = self.sums;
-        sides
+        let staying_end = self.buffers.seal();
+        let mut sums = Sums::default();
+        for place in moving {
+            let (key, row) = old.get(*place).parts();
+            sums += Sums::of(key, Probe::new(key).crc, row);
+            *place = self.buffers.adopt(&mut old, *place);
+        }
+        let ends = [staying_end, self.buffers.seal()];
+        self.buffers.sides = Some(Box::new(Sides { at: at.into(), ends, dead: [0; 2], moving: sums }));
+    }
+
+    /// Divides the rows between two blocks with the same lower bound: the two sides of a hashed split at this position.
+    pub(super) fn partition(mut self, at: &[u8]) -> [Self; 2] {
+        self.buffers.sides.take_if(|sides| *sides.at != *at);
+        let mut parts = self.buffers.take_sides().map(|buffers| Self { buffers, ..Self::new(self.lower().into()) });
+        parts[MOVES].sums = self.buffers.sides.as_ref().map_or_else(Sums::default, |sides| sides.moving);
+        for leaf in &self.leaves {
+            if self.buffers.sides.is_none() {
+                leaf.places().iter().for_each(|place| self.buffers.prefetch(*place, 2));
+            }
+            for (tag, place) in leaf.tags().iter().zip(leaf.places()) {
+                if let Some((side, place)) = self.buffers.sorted_place(*place) {
+                    parts[side].push_counted(*tag, place);
+                    continue;
+                }
+                let (key, row) = self.buffers.get(*place).parts();
+                let side = side_of(key, at);
+                // The sums of the rows that stay are the rest.
+                let sums = if side == MOVES { Sums::of(key, Probe::new(key).crc, row) } else { Sums::default() };
+                let expiry = row.expiry;
+                let place = parts[side].buffers.adopt(&mut self.buffers, *place);
+                parts[side].push(*tag, place, sums, expiry);
+            }
+        }
+        self.sums -= parts[MOVES].sums;
+        parts[STAYS].sums = self.sums;
+        parts.iter_mut().for_each(Self::compact_if_sparse);
+        parts
+    }
+
+    /// As [`Self::push`], for a row that is in the sums already. Reads it only if it may expire.
+    #[inline]
+    fn push_counted(&mut self, tag: u8, place: Place) {
+        let expiry = if place.may_expire() { self.buffers.get(place).row().expiry } else { Expiry::NEVER };
+        self.push(tag, place, Sums::default(), expiry);
     }
 
     /// The key of the row with which the second half of the weight begins. The block must have two rows.
@@ -334,6 +386,7 @@ impl Block {
 
     /// Moves the keys from `key` on to a new block. `key` must be above the lower bound. Either block may be without rows then.
     pub(super) fn split_off(&mut self, key: &[u8]) -> Self {
+        self.buffers.sides = None;
         let Gap { leaf, at } = self.gap_before(key);
         if self.bounds.get(leaf) < key {
             let mut right = self.leaves[leaf].split_off(at);

@@ -11,6 +11,8 @@
 //! A *large* row has an allocation of its own. It is moved, and not copied, when the others are.
 
 use super::row::{self, PackedRow, RowRef, StoredRow};
+use super::sides::{MOVES, STAYS, Sides};
+use super::sums::Sums;
 use meridian_base::{hard_invariant, invariant};
 
 /// Bytes of a buffer.
@@ -47,6 +49,10 @@ impl Place {
         u32::from_le_bytes([low, middle, high, 0]) as usize % (1 << OFFSET_BITS)
     }
 
+    pub(super) fn is_large(self) -> bool {
+        self.kind() == LARGE
+    }
+
     /// False if the row surely has neither a TTL nor a lease.
     pub(super) fn may_expire(self) -> bool {
         self.kind() > 0
@@ -69,6 +75,8 @@ pub(super) struct Buffers {
     dead: usize,
     /// Bytes that were allocated for buffers and large rows.
     held: usize,
+    /// `Some` while the rows are sorted for a hashed split.
+    pub(super) sides: Option<Box<Sides>>,
 }
 
 impl Clone for Buffers {
@@ -79,7 +87,8 @@ impl Clone for Buffers {
             copy.extend_from_slice(buffer);
             copy
         };
-        Self { buffers: self.buffers.iter().map(copy).collect(), large: self.large.clone(), ..*self }
+        let buffers = self.buffers.iter().map(copy).collect();
+        Self { buffers, large: self.large.clone(), sides: self.sides.clone(), ..*self }
     }
 }
 
@@ -189,7 +198,7 @@ impl Buffers {
         if place.kind() != LARGE && len <= old_len {
             let needed = is_needed.then(|| self.get(place).to_packed());
             row::encode_over(key, row, &mut self.buffers[offset / BUFFER_BYTES][offset % BUFFER_BYTES..]);
-            self.dead += old_len - len;
+            self.count_dead(place, old_len - len);
             return (Place::new(row.expiry.fields(), offset), needed);
         }
         if len == old_len
@@ -210,8 +219,54 @@ impl Buffers {
         }
         let row = self.get(place);
         let needed = is_needed.then(|| row.to_packed());
-        self.dead += row.bytes().len();
+        self.count_dead(place, row.bytes().len());
         needed
+    }
+
+    /// Counts bytes of a small row as dead.
+    #[inline]
+    fn count_dead(&mut self, place: Place, len: usize) {
+        self.dead += len;
+        if let Some(sides) = &mut self.sides
+            && let Some(side) = sides.of_buffer(place.offset() / BUFFER_BYTES)
+        {
+            sides.dead[side] += len;
+        }
+    }
+
+    /// Makes the next small row begin a buffer, and returns the number of buffers before it.
+    pub(super) fn seal(&mut self) -> usize {
+        self.buffers.push(Vec::new());
+        self.buffers.len() - 1
+    }
+
+    /// The sums of the sorted rows that move, if the row at `place` is one of them.
+    #[inline]
+    pub(super) fn moving_sums(&mut self, place: Place) -> Option<&mut Sums> {
+        let sides = self.sides.as_mut().filter(|_| !place.is_large())?;
+        (sides.of_buffer(place.offset() / BUFFER_BYTES) == Some(MOVES)).then_some(&mut sides.moving)
+    }
+
+    /// The side of a sorted row, and its place in the result of [`Self::take_sides`].
+    #[inline]
+    pub(super) fn sorted_place(&self, place: Place) -> Option<(usize, Place)> {
+        let sides = self.sides.as_ref().filter(|_| !place.is_large())?;
+        let side = sides.of_buffer(place.offset() / BUFFER_BYTES)?;
+        let first = if side == STAYS { 0 } else { sides.ends[STAYS] };
+        Some((side, Place::new(place.kind(), place.offset() - first * BUFFER_BYTES)))
+    }
+
+    /// Takes the buffers of both sides out. Afterwards `self` is good only for handing its other rows to [`Self::adopt`].
+    pub(super) fn take_sides(&mut self) -> [Self; 2] {
+        let Some(sides) = &self.sides else { return [(); 2].map(|()| Self::with_room(self.live_bytes() / 2)) };
+        let firsts = [0, sides.ends[STAYS]];
+        [STAYS, MOVES].map(|side| {
+            let taken = self.buffers[firsts[side]..sides.ends[side]].iter_mut().map(std::mem::take);
+            let buffers: Vec<Vec<u8>> = taken.collect();
+            let used = buffers.iter().map(Vec::len).sum();
+            let held = buffers.iter().map(Vec::capacity).sum();
+            Self { buffers, used, held, dead: sides.dead[side], ..Self::default() }
+        })
     }
 
     /// The place for a small row, and the buffer to which the caller must append it.

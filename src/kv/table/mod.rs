@@ -23,6 +23,7 @@ mod keys;
 mod leaf;
 mod removals;
 mod row;
+mod sides;
 mod sums;
 mod tree;
 mod undo;
@@ -38,7 +39,7 @@ use ends::Ends;
 use leaf::Probe;
 use meridian_base::{
     invariant,
-    key::{Layout, Span, Version, token},
+    key::{Layout, Span, Version},
 };
 use removals::{REMOVALS_MAX, Removals};
 use tree::{ALL, Keys, Tree};
@@ -290,6 +291,11 @@ impl Table {
         self.rows.repack(from, bytes_max)
     }
 
+    /// See [`Store::sort_for_split`](crate::Store::sort_for_split).
+    pub(super) fn sort_for_split(&mut self, at: &[u8], from: &[u8]) -> Option<&[u8]> {
+        self.rows.sort_for_split(at, from)
+    }
+
     /// Removes the rows at positions from `at` on and returns them as a table.
     ///
     /// # Panics
@@ -299,11 +305,11 @@ impl Table {
         self.forget_removals(self.last_removal());
         let moves = |key: &[u8]| match layout {
             Layout::Ordered => key >= at,
-            Layout::Hashed => token(key).to_be_bytes()[..] >= *at,
+            Layout::Hashed => sides::side_of(key, at) == sides::MOVES,
         };
         let rows = match layout {
             Layout::Ordered => self.rows.split_off(at),
-            Layout::Hashed => self.rows.extract(moves),
+            Layout::Hashed => self.rows.extract(at),
         };
         let ends = self.ends.extract(moves, rows.next_end_ms());
         let mut right = Self { rows, ends, removals_unknown: self.removals_unknown, ..Self::default() };

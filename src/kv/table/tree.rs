@@ -322,12 +322,19 @@ impl Tree {
         self.change(0, |block| block.bounds.clear_first());
     }
 
-    /// Removes the rows whose keys `moves` accepts, and returns them. Copies all small rows, and frees each block as soon as it is
-    /// done with it.
-    pub(super) fn extract(&mut self, moves: impl Fn(&[u8]) -> bool) -> Self {
+    /// Sorts the block that covers `from` for a hashed split at this position. Returns the lower bound of the next block.
+    pub(super) fn sort_for_split(&mut self, position: &[u8], from: &[u8]) -> Option<&[u8]> {
+        let at = Some(self.bounds.floor(from)).filter(|at| *at < self.blocks.len())?;
+        self.change(at, |block| block.sort_for_split(position));
+        self.blocks.get(at + 1).map(Block::lower)
+    }
+
+    /// Removes the rows whose tokens are at or behind this position, and returns them. Copies the small rows that are not sorted,
+    /// and frees each block as soon as it is done with it.
+    pub(super) fn extract(&mut self, position: &[u8]) -> Self {
         let mut moved = Self::default();
         for block in std::mem::take(self).blocks {
-            for (tree, part) in [&mut *self, &mut moved].into_iter().zip(block.partition(&moves)) {
+            for (tree, part) in [&mut *self, &mut moved].into_iter().zip(block.partition(position)) {
                 let at = tree.blocks.len();
                 tree.insert_block(at, part);
                 tree.mend(at);

@@ -177,6 +177,11 @@ impl PartitionMachine {
         self.store.repack(from, bytes_max)
     }
 
+    /// See [`kv::Store::sort_for_split`].
+    pub(super) fn sort_for_split(&mut self, at: &[u8], from: &[u8]) -> Option<Bytes> {
+        self.store.sort_for_split(at, from)
+    }
+
     pub(super) fn into_store(self) -> kv::Store {
         self.store
     }

@@ -119,6 +119,8 @@ pub struct Partition {
     pub(super) operator_merges_until: Mutex<Option<Instant>>,
     /// Whether this leader has no quorum without the members whose disks are full: see `disk::full_members`.
     pub(super) needs_full_members: AtomicBool,
+    /// The child of the last split for which this replica has sorted its rows.
+    pub(super) sorted_for: Mutex<Option<PartitionId>>,
 }
 
 /// What a partition needs from its node.
@@ -195,6 +197,7 @@ impl Partition {
             hold_use,
             operator_merges_until,
             needs_full_members,
+            sorted_for: Mutex::default(),
         })
     }
 

@@ -5,7 +5,7 @@
 //! | 1. plan | the placement driver's leader, for a partition that is too large or too busy; or an operator | [`start_planned`], [`split_partition`] |
 //! | 2. choose the key | the leader of the partition, which holds the rows | [`SplitPointService`] |
 //! | 3. mark the map | the placement driver | [`Command::StartSplit`] |
-//! | 4. decide | the leader of the partition writes the split to the partition's log | [`propose`] |
+//! | 4. decide | the leader of the partition writes the split to the partition's log | [`propose`], after [`sort`] |
 //! | 5. create the child | every replica, when it applies that entry | [`crate::machines`], [`super::children`] |
 //! | 6. report | the leader of the child, at first on the node of the parent's leader, once a quorum has the child | [`report_child`] |
 //! | 7. finish | the placement driver adds the child to the map | [`Command::ReportSplit`] |
@@ -52,6 +52,10 @@ const SPLIT_POINT_DEADLINE: Duration = Duration::from_secs(2);
 const PLANNED_DEADLINE: Duration = Duration::from_secs(5);
 /// Pause before a leader is asked again that is not ready for a split.
 const ASK_AGAIN_AFTER: Duration = Duration::from_millis(250);
+/// A smaller hashed partition is split in about 10 ms without sorting.
+const SORTED_ROWS_MIN: u64 = 50_000;
+/// The pause after each sorted block leaves the lock and the core to requests.
+const SORT_PAUSE: Duration = Duration::from_millis(1);
 
 /// Where to split a partition.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -289,6 +293,32 @@ pub(crate) fn is_due(node: &Node, partition: &placement::Partition) -> bool {
     let undecided =
         |here: Arc<Partition>| here.group().read(|machine, _| machine.store().epoch()) == partition.epoch.bounds;
     partition.split.is_some() && node.partition(partition.id).is_some_and(undecided)
+}
+
+/// Whether the map asks for a split for which this node's replica should sort its rows first.
+pub(crate) fn is_unsorted(node: &Node, map: &Map, id: PartitionId) -> bool {
+    let Some(pending) = map.partition(id).and_then(|partition| partition.split.as_ref()) else { return false };
+    node.partition(id)
+        .is_some_and(|here| here.gauges().rows >= SORTED_ROWS_MIN && *here.sorted_for.lock() != Some(pending.child))
+}
+
+/// Sorts the rows of a hashed partition by their sides, block by block. Then the split holds the lock only for a moment. It stops
+/// when the split has been applied.
+pub(crate) async fn sort(node: &Node, map: &Map, id: PartitionId) {
+    let (Some(partition), Some(here)) = (map.partition(id), node.partition(id)) else { return };
+    let Some(pending) = &partition.split else { return };
+    *here.sorted_for.lock() = Some(pending.child);
+    let mut next = Some(Bytes::new());
+    while let Some(from) = next.take() {
+        here.group().until_free().await;
+        here.group().change_local(|machine| {
+            if machine.store().epoch() == partition.epoch.bounds {
+                next = machine.sort_for_split(&pending.at, &from);
+            }
+        });
+        sleep(SORT_PAUSE).await;
+    }
+    node.reconcile.notify_one();
 }
 
 /// Writes the split that the map asks for to the log of a partition that this node leads.

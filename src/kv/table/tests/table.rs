@@ -6,6 +6,9 @@ use bytes::Bytes;
 use meridian_base::key::{position, position_of_token};
 use std::collections::BTreeMap;
 
+/// The token of the hashed split for which blocks are sorted.
+const SORTED_AT: u64 = u64::MAX / 5 * 2;
+
 type Rows = BTreeMap<Bytes, Row>;
 
 /// A table, and what it should contain.
@@ -187,6 +190,7 @@ impl Pair {
             self.snapshot();
         }
         let (layout, at) = match self.roll(3) {
+            0 if self.roll(4) > 0 => (Layout::Hashed, position_of_token(SORTED_AT)),
             0 => (Layout::Hashed, position_of_token(self.roll(u64::MAX))),
             _ => (Layout::Ordered, self.key()),
         };
@@ -220,7 +224,8 @@ impl Pair {
             2..5 => self.begin_or_end_history(),
             5..8 => _ = self.table.repack(&key, 2_000),
             8..20 => self.remove_range(),
-            20..40 => self.read(),
+            20..30 => _ = self.table.sort_for_split(&position_of_token(SORTED_AT), &key),
+            30..40 => self.read(),
             40..60 => self.expire(),
             60..90 => self.snapshot(),
             90..110 => self.touch(&key),

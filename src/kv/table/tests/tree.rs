@@ -72,6 +72,29 @@ fn a_count_a_split_and_the_deletion_of_a_range_read_only_blocks_at_the_ends() {
 }
 
 #[test]
+fn a_hashed_split_of_sorted_blocks_reads_few_rows_even_after_writes_to_all_of_them() {
+    let at = [0x80];
+    let mut tree = tree_of((0..ROWS).map(mix));
+    let mut unsorted = tree.clone();
+    let mut next = Some(Vec::new());
+    while let Some(from) = next {
+        next = tree.sort_for_split(&at, &from).map(<[u8]>::to_vec);
+    }
+    for tree in [&mut tree, &mut unsorted] {
+        (0..ROWS).for_each(|key| put(tree, mix(key), Expiry::NEVER));
+    }
+    // Merges of light blocks read rows, too. Blocks are tiny here, so this counts without them.
+    let read = |tree: &Tree| rows_read_by(|| tree.blocks.iter().for_each(|block| drop(block.clone().partition(&at))));
+    assert!(read(&tree) < ROWS / 100, "{} rows", read(&tree));
+    assert!(read(&unsorted) >= ROWS);
+    let moved = tree.extract(&at);
+    assert_eq!(moved.sums, unsorted.extract(&at).sums);
+    assert!(moved.sums.rows > ROWS / 3 && tree.sums.rows > ROWS / 3);
+    moved.audit();
+    tree.audit();
+}
+
+#[test]
 fn a_coarse_sample_reads_one_row_of_each_block_and_has_all_bytes() {
     let tree = tree_of((0..ROWS).map(mix));
     let read =
@@ -103,7 +126,7 @@ fn a_large_row_stays_where_it_is() {
     (0..500).for_each(|key| put(&mut tree, mix(key), Expiry::NEVER));
     (0..400).for_each(|key| _ = tree.remove(Probe::new(&mix(key).to_be_bytes()), 2, false));
     tree.put(probe, large(3), false);
-    let mut tree = tree.split_off(&[0x70]).extract(|key| key[0].is_multiple_of(2));
+    let mut tree = tree.split_off(&[0x70]).extract(&meridian_base::key::token(probe.key).to_be_bytes());
     let gone = tree.remove(probe, 4, true).unwrap().row.unwrap();
     assert_eq!(gone.bytes().as_ptr(), address);
 }
