@@ -176,7 +176,7 @@ impl LogOnDisk {
             let found = Scan::open(dir, *segment)?.later_frame(self.id, self.next, 0)?;
             // The first segment after this one may be empty. A second one is begun only after frames were written to
             // the first, so frame `next` was on the disk.
-            let found = found.or((*segment != after[0]).then_some(self.next + 1));
+            let found = found.or_else(|| (*segment != after[0]).then_some(self.next + 1));
             later = found.map(|frame| (frame, path_of(dir, *segment)));
         }
         self.surplus = after.to_vec();
