@@ -253,46 +253,31 @@ await_joined() {
   done
 }
 
-# Asks a node for /readyz and prints the HTTP status: 200 if the node is ready.
+# Asks a node's /readyz. Prints the HTTP status, and behind it the bytes that the node has loaded, if it tells them.
 readiness() {
-  local port=$(($(port_of "$1") + HTTP_OFFSET))
+  local port=$(($(port_of "$1") + HTTP_OFFSET)) status name value
   (
     exec 3<>"/dev/tcp/127.0.0.1/$port"
     printf 'GET /readyz HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n' >&3
-    read -r -t 2 _ status _ <&3 && printf '%s' "$status"
+    read -r -t 2 _ status _ <&3 || exit
+    printf '%s' "$status"
+    while read -r -t 2 name value <&3; do
+      if [ "$name" = meridian-done-bytes: ]; then printf ' with %s bytes' "${value//[!0-9]/}"; fi
+    done
   ) 2>/dev/null || printf 'no answer'
 }
 
-# Prints how many bytes a node has loaded, while it is not ready. Otherwise prints nothing.
-loaded_bytes() {
-  local port=$(($(port_of "$1") + HTTP_OFFSET)) name value
-  (
-    exec 3<>"/dev/tcp/127.0.0.1/$port"
-    printf 'GET /readyz HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n' >&3
-    while read -r -t 2 name value <&3; do
-      if [ "$name" = meridian-done-bytes: ]; then printf '%s' "${value//[!0-9]/}"; fi
-    done
-  ) 2>/dev/null || true
-}
-
-# Succeeds if one of these nodes has loaded more bytes than at any earlier call. The caller has the array `most`.
+# Succeeds if this readiness ($2) of a node ($1) has more bytes than any earlier one. The caller has the array `most`.
 advances() {
-  local node bytes code=1
-  for node; do
-    bytes=$(loaded_bytes "$node")
-    if [ "${bytes:-0}" -gt "${most[node]:-0}" ]; then
-      most[node]=$bytes
-      code=0
-    fi
-  done
-  return $code
+  [[ $2 =~ with\ ([0-9]+) ]] && [ "${BASH_REMATCH[1]}" -gt "${most[$1]:-0}" ] || return 1
+  most[$1]=${BASH_REMATCH[1]}
 }
 
 # Waits until a node is ready for requests.
 await_ready() {
   local deadline=$((SECONDS + READY_S_MAX)) status most=()
   until status=$(readiness "$1"); [ "$status" = 200 ]; do
-    if advances "$1"; then deadline=$((SECONDS + READY_S_MAX)); fi
+    if advances "$1" "$status"; then deadline=$((SECONDS + READY_S_MAX)); fi
     [ -n "$(pid_of "$1")" ] || { tail -n 5 "$(node_dir "$1")/log" >&2; die "$(name_of "$1") ended; see $(node_dir "$1")/log"; }
     [ "$SECONDS" -lt "$deadline" ] || die "$(name_of "$1") is not ready after $READY_S_MAX s without progress: /readyz says $status"
     sleep 0.1
@@ -326,7 +311,6 @@ await_health() {
   local deadline=$((SECONDS + HEALTHY_S_MAX)) status='' i most=()
   while [ "$SECONDS" -lt "$deadline" ]; do
     for i in $(members); do
-      if advances "$i"; then deadline=$((SECONDS + HEALTHY_S_MAX)); fi
       [ -z "$(pid_of "$i")" ] || continue
       # The others refuse a removed node when it starts, so it ends. They can also say that it was removed.
       note_removed
@@ -339,6 +323,9 @@ await_health() {
         case $status in *"\"nodes_alive\":$(members | wc -l | tr -d ' '),"*) return ;; esac
         ;;
     esac
+    for i in $(members); do
+      if advances "$i" "$(readiness "$i")"; then deadline=$((SECONDS + HEALTHY_S_MAX)); fi
+    done
     sleep 0.2
   done
   die "not healthy after $HEALTHY_S_MAX s: ${status:-no answer}"

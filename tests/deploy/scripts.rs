@@ -224,13 +224,15 @@ fn old_releases_are_built_only_once() {
 }
 
 /// Replaces the binary. A node is a process that sleeps, and gets the next free id. The cluster is always healthy; the
-/// files `alive` and `nodes` beside the script hold the number of living nodes and the output of `node list`.
+/// files `alive` and `nodes` beside the script hold the number of living nodes and the output of `node list`, and
+/// `forgotten` the ids of removed nodes that the list no longer has.
 const FAKE_BINARY: &str = r#"#!/usr/bin/env bash
 here=$(dirname "$0")
 case " $* " in
   *" cluster status "*) echo "{\"healthy\":true,\"nodes_alive\":$(cat "$here/alive"),\"partitions\":1}" ;;
   *" node list "*) cat "$here/nodes" ;;
   *" init "*) echo "$@" >>"$here/inits" ;;
+  *" node decommission "*" --dry-run "*) grep -qx "$5" "$here/forgotten" && echo removed ;;
   *" node "*) echo "$@" >>"$here/orders" ;;
   *" start "*)
     while [ "$1" != --data ]; do shift; done
@@ -409,7 +411,8 @@ fn the_cluster_script_goes_on_without_removed_nodes() {
     assert!(!runs(&before[0]) && !runs(&before[2]) && script.pid(2).is_none());
 
     script.ok("down");
-    script.set_nodes(3, &fs::read_to_string(dir.path().join("nodes")).unwrap());
+    script.set_nodes(3, "{\"id\":1,\"standing\":\"active\"}\n");
+    fs::write(dir.path().join("forgotten"), "2\n").unwrap();
     script.ok("up --nodes 4");
     assert!(script.pid(2).is_none() && [1, 3, 4].into_iter().all(|node| runs(&script.pid(node).unwrap())));
     script.ok("wipe");
