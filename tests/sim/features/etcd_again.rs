@@ -3,7 +3,8 @@
 //! * The revision of its name never falls.
 //! * A watch that resumes behind the revisions of another keyspace is told that they are compacted.
 //!
-//! A node with an old map still serves the dropped keyspace. So only the replies of nodes that know the newest one count.
+//! A node with an old map still serves the dropped keyspace, also for requests that are forwarded to it. The real commands wait
+//! for such nodes, and these steps do not. So a reply is judged only if no node had an older keyspace when the put began.
 
 use super::{
     Context,
@@ -80,6 +81,7 @@ pub(super) async fn write(context: Arc<Context>) {
         let Some(n) = context.any_node(rng) else { continue };
         let Some(keyspace) = newest_at(&context, n) else { continue };
         let patience = if rng.random_bool(0.2) { Duration::from_millis(rng.random_range(0..8)) } else { 2 * DEADLINE };
+        let is_judged = is_only_one(&context, keyspace);
         let put = pb::PutRequest { key: "k".into(), ..Default::default() };
         let Ok(reply) = store.call::<pb::PutResponse>(Some(n), Method::Put, &put, patience).await else { continue };
         let revision = revision_of(reply.header);
@@ -88,14 +90,14 @@ pub(super) async fn write(context: Arc<Context>) {
         }
         let Some((keyspace_before, before)) = seen.replace((keyspace, revision)) else { continue };
         if revision <= before {
-            context.fail(
-                "etcd-revision-fell",
-                format!("{keyspace:?} has {revision}, and {keyspace_before:?} had {before}"),
-            );
+            if is_judged {
+                let why = format!("{keyspace:?} has {revision}, and {keyspace_before:?} had {before}");
+                context.fail("etcd-revision-fell", why);
+            }
         } else if keyspace != keyspace_before {
             context.world.count("etcd-again/remade");
             let is_compacted = store.run(Some(n), DEADLINE, |etcd| resume(etcd, before + 1)).await;
-            if is_compacted.is_ok_and(|is_compacted| !is_compacted) {
+            if is_judged && is_compacted.is_ok_and(|is_compacted| !is_compacted) {
                 context
                     .fail("etcd-revision-skipped", format!("a watch of {keyspace_before:?} goes on in {keyspace:?}"));
             }
@@ -107,6 +109,12 @@ pub(super) async fn write(context: Arc<Context>) {
 fn newest_at(context: &Context, n: u64) -> Option<KeyspaceId> {
     let keyspace = keyspace_in(&context.world.life(n)?.node.routing().map())?;
     (keyspace_in(&*context.world.map()?) == Some(keyspace)).then_some(keyspace)
+}
+
+/// Whether no running node knows another keyspace of the store.
+fn is_only_one(context: &Context, keyspace: KeyspaceId) -> bool {
+    let known = |n| keyspace_in(&context.world.node(n).routing().map());
+    context.world.running().into_iter().filter_map(known).all(|known| known == keyspace)
 }
 
 /// Returns whether a watch from this revision ends as compacted before its first event.
