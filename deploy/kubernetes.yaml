@@ -53,7 +53,7 @@ metadata:
     app.kubernetes.io/name: meridian
     app.kubernetes.io/instance: "meridian"
   annotations:
-    meridian/pod-digest: "fa2418dd033dc457" # tells the chart whether an upgrade restarts the nodes
+    meridian/pod-digest: "c82b786e25c188ff" # tells the chart whether an upgrade restarts the nodes
 spec:
   serviceName: "meridian"
   replicas: 3
