@@ -109,6 +109,25 @@ def memory(results: Json) -> str:
     return table(["store", "resident bytes", "without mapped files", "peak while overwritten, times"], rows)
 
 
+def starts(results: Json) -> str:
+    columns = ("rows MiB", "files MiB", "read MiB", "running MiB", "peak MiB", "CPU s")
+    rows = []
+    for count, found in results["large"]["starts"].items():
+        for state, each in found.items():
+            figures = [number(each[column], 2 if column.endswith(" s") else 3) for column in columns]
+            rows.append([f"{int(count) / 1e6:g} million, {state}", *figures])
+    head = ["rows loaded, and state", "rows, MiB", "files", "read", "memory before", "peak", "CPU, s"]
+    releases = " and ".join(f"{name} {version}" for name, version in results["large"]["releases"].items())
+    return f"{table(head, rows)}\n\nThis section is of {releases}."
+
+
+def large_memory(results: Json) -> str:
+    columns = ("in order", "at random", "a tenth is left", "only that tenth")
+    found = results["large"]["memory"]
+    rows = [[name, *(number(each[column], 3) for column in columns)] for name, each in found.items()]
+    return table(["store, bytes of a row", "loaded in order", "at random", "a tenth is left", "that tenth anew"], rows)
+
+
 def failed_puts(results: Json) -> str:
     names = {"meridian": "Meridian, Rust library", "meridian-etcd": "Meridian, etcd's port", "etcd": "etcd"}
     faults = results["failover"].values()
@@ -191,6 +210,8 @@ def render(results: Json) -> dict[Path, str]:
         beside_scans,
         partitions,
         memory,
+        starts,
+        large_memory,
         failed_puts,
         regions,
         links,

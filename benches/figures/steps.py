@@ -9,7 +9,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from figures.programs import CLIENTS, COMPARE, ETCD, ETCD_CLIENT, MERIDIAN, PYTHON, ROOT, WORK, Failure, run
+from figures import large
+from figures.programs import CLIENTS, COMPARE, ETCD, ETCD_CLIENT, MERIDIAN, PYTHON, ROOT, VALKEY, WORK, Failure, run
 
 Json = dict[str, Any]
 
@@ -102,6 +103,7 @@ STEPS: dict[str, Callable[[], Json]] = {
     "partitions": partial(rates, "--only meridian --partitions 64 --workloads put,get,transfer,scan-1000"),
     "tls": encrypted,
     "memory": memory,
+    "large": partial(large.measure, MERIDIAN, VALKEY, large.ROWS),
     "libraries": libraries,
     "etcd-client": etcd_client,
     "failover": partial(networks, "kill kill-regions freeze --client rust --client etcd --jobs 3"),
