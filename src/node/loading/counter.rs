@@ -39,7 +39,12 @@ impl Loaded {
 
     /// The bytes of entries and snapshots. This only rises.
     pub(crate) fn bytes(&self) -> u64 {
-        self.entry_bytes.load(Relaxed) + self.snapshot_bytes.load(Relaxed)
+        self.entry_bytes.load(Relaxed) + self.snapshot_bytes()
+    }
+
+    /// The part of these bytes that came in snapshots.
+    pub(crate) fn snapshot_bytes(&self) -> u64 {
+        self.snapshot_bytes.load(Relaxed)
     }
 
     /// The decoded part of a snapshot that is not installed.

@@ -36,6 +36,8 @@ const ASK_EVERY: Duration = Duration::from_secs(5);
 /// A replica whose bytes are waited for.
 struct Awaited {
     seen_bytes: u64,
+    /// The part of them that came in snapshots, and when that last grew. Entries keep no abandoned snapshot waited for.
+    snapshot_bytes: u64,
     grew_at: Instant,
 }
 
@@ -115,8 +117,9 @@ impl LoadingWatch {
         let behind = if begun.is_empty() { BTreeMap::new() } else { node.conditions.behind() };
         let mut receiving = BTreeSet::new();
         for (id, loaded) in begun {
-            let has_paused =
-                |known: &Awaited| known.seen_bytes == loaded.bytes() && known.grew_at.elapsed() >= SNAPSHOT_PAUSE_MAX;
+            let has_paused = |known: &Awaited| {
+                known.snapshot_bytes == loaded.snapshot_bytes() && known.grew_at.elapsed() >= SNAPSHOT_PAUSE_MAX
+            };
             let is_behind = behind.get(&id).is_some_and(|nodes| nodes.contains(&node.id()));
             if is_behind || self.added.contains(&id) || !self.awaited.get(&id).is_some_and(has_paused) {
                 receiving.insert(id);
@@ -132,15 +135,20 @@ impl LoadingWatch {
         let loaded = |id: PartitionId| node.replicas.loaded_so_far(id);
         for id in awaited {
             let seen_bytes = loaded(*id).map_or(0, |loaded| loaded.bytes().saturating_sub(loaded.restoring_bytes()));
-            self.awaited.entry(*id).or_insert_with(|| Awaited { seen_bytes, grew_at: Instant::now() });
+            self.awaited.entry(*id).or_insert_with(|| Awaited {
+                seen_bytes,
+                snapshot_bytes: 0,
+                grew_at: Instant::now(),
+            });
         }
         for (id, known) in &mut self.awaited {
             let bytes = loaded(*id).map_or(0, |loaded| loaded.bytes());
-            if bytes > known.seen_bytes {
-                self.received_bytes += bytes - known.seen_bytes;
+            self.received_bytes += bytes.saturating_sub(known.seen_bytes);
+            known.seen_bytes = bytes;
+            let snapshot_bytes = loaded(*id).map_or(0, |loaded| loaded.snapshot_bytes());
+            if std::mem::replace(&mut known.snapshot_bytes, snapshot_bytes) < snapshot_bytes {
                 known.grew_at = Instant::now();
             }
-            known.seen_bytes = bytes;
         }
         self.awaited.retain(|id, _| awaited.contains(id));
     }
