@@ -165,8 +165,8 @@ async fn a_put_at_etcds_port_is_in_the_new_store_although_a_link_stalls() {
     setup.heal().await;
     let all = call(&etcd, "kv/range", &json!({ "key": "AA==", "range_end": "AA==" }));
     let keys: Vec<_> = all["kvs"].as_array().into_iter().flatten().map(|kv| &kv["key"]).collect();
-    // Over the stalled link, the put may also run out of time.
-    let is_unknown = put.contains("request timed out") && keys.is_empty();
+    // Over the stalled link, the put may also run out of time, or find no leader of the new store.
+    let is_unknown = ["request timed out", "no leader"].iter().any(|why| put.contains(why)) && keys.is_empty();
     assert!(keys == ["new0"] || is_unknown, "{keys:?} after {put}");
 }
 

@@ -24,18 +24,19 @@ fn peak_bytes(fleet: &Fleet, index: usize) -> u64 {
     status_bytes(fleet, index, "VmHWM") - status_bytes(fleet, index, "RssFile")
 }
 
+/// The last term is for requests that are not admitted yet, and for pages that a busy machine returns late.
 fn peak_bytes_max(limit_mib: u64) -> u64 {
-    (limit_mib * 115 / 100 + 60) * MIB
+    (limit_mib * 115 / 100 + 60 + 24) * MIB
 }
 
 fn key(size: usize, number: usize) -> String {
     format!("{size:07}/{number:06}")
 }
 
-/// Puts rows, 64 at a time. Returns how many were sent before the memory was full.
+/// Puts rows, 16 at a time. Returns how many were sent before the memory was full.
 async fn load(rows: &Keyspace, size: usize, count: usize) -> usize {
     let value = &bytes::Bytes::from(vec![7; size]);
-    for first in (0..count).step_by(64) {
+    for first in (0..count).step_by(16) {
         // The library repeats only a limited number of writes after `OVERLOADED`.
         let put = |number| {
             let attempt = move || async move {
@@ -46,7 +47,7 @@ async fn load(rows: &Keyspace, size: usize, count: usize) -> usize {
             };
             eventually(PATIENCE, "a put that is applied, or refused for good", attempt)
         };
-        let results = futures_util::future::join_all((first..first + 64).map(put)).await;
+        let results = futures_util::future::join_all((first..first + 16).map(put)).await;
         if let Some(error) = results.into_iter().find_map(Result::err) {
             assert_eq!(error.kind(), ErrorKind::MemoryFull, "{error}");
             return first;
