@@ -70,8 +70,7 @@ churns! {
     dropped_keyspaces: 6 and 40 days;
     // The map keeps the last revision of at most 1,024 dropped stores, so that a new store of that name repeats no revision.
     dropped_etcd_stores: 4, Map += 32;
-    // Until its next start, each node keeps about 3 KiB for its link to a node that is gone.
-    replaced_nodes: 2, Heap += 10_000;
+    replaced_nodes: 2;
     restarts: 1;
     history: 100;
     bulk_load_and_deletion: 4;
