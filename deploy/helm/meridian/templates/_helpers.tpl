@@ -77,7 +77,7 @@ The Prometheus operator names the job after the service.
 {{- $namespace := printf "namespace=%q" (first .).Release.Namespace }}
 {{- $query := last . | replace `{job="meridian"}` "" | replace `"meridian-backup` (printf `"%s-backup` $name) }}
 {{- $query = replace `container="backup-follow"` (printf `container="backup-follow",pod=~"%s-backup-follow-.*"` $name) $query }}
-{{- $query = regexReplaceAll `\b(up|meridian_\w+|node_systemd_\w+)\b` $query (printf "${1}{%s,job=%q}" $namespace $name) }}
+{{- $query = regexReplaceAll `\b(up|meridian_\w+|process_\w+|node_systemd_\w+)\b` $query (printf "${1}{%s,job=%q}" $namespace $name) }}
 {{- $query = regexReplaceAll `\b(kube_\w+)` $query (printf "${1}{%s}" $namespace) }}
 {{- replace "}{" "," $query }}
 {{- end }}
