@@ -58,7 +58,8 @@ impl SortedKeys {
         if !key.starts_with(prefix) {
             return if key < prefix { 0 } else { self.keys.len() - 1 };
         }
-        let (head, heads) = (head(key, self.prefix_len), &self.heads[1..]);
+        let head = head(key, self.prefix_len);
+        let heads = &self.heads[1..];
         let less = heads.partition_point(|other| *other < head);
         if heads.get(less) != Some(&head) {
             return less;

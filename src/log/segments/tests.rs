@@ -217,7 +217,8 @@ fn while_room_is_scarce_a_purge_frees_it_without_further_writes() {
     assert!(disk_bytes(dir.path()) >= 20 * SEGMENT);
     log.set_scarce(true);
     put(&log, A, Record::Purge { upto: 78, marker: "m".into() }).unwrap();
-    let (before, until) = (contents(&log), Instant::now() + Duration::from_secs(30));
+    let before = contents(&log);
+    let until = Instant::now() + Duration::from_secs(30);
     while disk_bytes(dir.path()) > 4 * SEGMENT {
         assert!(Instant::now() < until, "{} bytes are left", disk_bytes(dir.path()));
         thread::sleep(Duration::from_millis(10));

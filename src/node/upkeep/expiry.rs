@@ -45,7 +45,9 @@ pub(crate) async fn run(node: Weak<Node>) {
             if !left.is_zero() {
                 pause = left;
             } else if writing.lock().insert(partition.id) {
-                let (stamp, writing, sooner) = (this.stamp(), Arc::clone(&writing), Arc::clone(&sooner));
+                let stamp = this.stamp();
+                let writing = Arc::clone(&writing);
+                let sooner = Arc::clone(&sooner);
                 env::spawn(async move {
                     if !write_stamp(&partition, stamp).await {
                         tokio::time::sleep(RETRY_AFTER).await;

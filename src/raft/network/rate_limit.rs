@@ -47,7 +47,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn transfers_share_the_rate_and_unused_time_is_lost() {
-        let (rate_limit, began) = (RateLimit::new(Some(1_000)), Instant::now());
+        let rate_limit = RateLimit::new(Some(1_000));
+        let began = Instant::now();
         rate_limit.take(500, Some(1 << 30)).await;
         assert_eq!(began.elapsed(), Duration::ZERO, "the first goes at once");
         tokio::join!(rate_limit.take(1_000, None), rate_limit.take(250, None));

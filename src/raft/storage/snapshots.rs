@@ -183,7 +183,8 @@ impl ReplicaSnapshots {
     }
 
     pub(super) fn note_failure(&self, error: &io::Error) {
-        let (group, replica) = (self.group, self.replica);
+        let group = self.group;
+        let replica = self.replica;
         tracing::error!(%group, %replica, %error, "no snapshot could be taken; the log grows until one can");
         self.pause();
     }
