@@ -115,4 +115,4 @@ pub use store::{
     Changes, ChangesSpec, Child, EtcdRead, EtcdView, EventBudget, EventFilter, NoChanges, NoRows, OpenTransaction,
     Page, PastPage, SCAN_EXAMINED_MAX, ScanSpec, ScannedRow, Store, StoreConfig, end_transactions,
 };
-pub use table::{Change as RowChange, Expiry, Garbage, PREFETCH_ROWS_MAX, Position, Row, RowRef};
+pub use table::{Change as RowChange, Expiry, Garbage, PREFETCH_ROWS_MAX, Position, Row, RowRef, Scrubbed};

@@ -11,6 +11,7 @@
 //! | `scan` | reads a page of a range |
 //! | `changes` | reads what has changed lately |
 //! | `etcd/` | answers and applies the requests of etcd's API |
+//! | `scrub` | finds rows that have changed in memory |
 //! | `stopped` | prepares the rows of a cluster that does not run for a backup |
 //! | this one | reads single rows, takes and restores snapshots |
 
@@ -24,6 +25,7 @@ mod locks;
 mod past;
 mod reshape;
 mod scan;
+mod scrub;
 mod steps;
 mod stopped;
 

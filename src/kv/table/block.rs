@@ -446,8 +446,20 @@ impl Block {
         }
     }
 
+    /// For tests: replaces a row by one of the same size, past all checks.
+    pub(super) fn overwrite(&mut self, probe: Probe<'_>, row: RowRef<'_>, is_in_sums: bool) {
+        let leaf = &self.leaves[self.bounds.floor(probe.key)];
+        let place = leaf.places()[leaf.find(probe, &self.buffers).expect("the row exists")];
+        let len = self.buffers.get(place).bytes().len();
+        self.buffers.replace(place, len, probe.key, row, false);
+        if is_in_sums {
+            self.buffers.sides = None;
+            self.sums = self.added_up();
+        }
+    }
+
     /// The sums, computed from the rows.
-    fn added_up(&self) -> Sums {
+    pub(super) fn added_up(&self) -> Sums {
         let mut sums = Sums::default();
         self.all_rows().for_each(|row| sums += Sums::of(row.key(), Probe::new(row.key()).crc, row.row()));
         sums

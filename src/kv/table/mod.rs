@@ -11,6 +11,7 @@
 //! | `block` | up to 2 MiB of rows, with their buffers, leaves and sums |
 //! | `tree` | all rows in key order, as a list of blocks |
 //! | `undo` | the old rows that a snapshot still needs, **and how a freeze works** |
+//! | `scrub` | compares the rows with their sums |
 //! | `history` | what has changed lately, for clients that watch keys |
 //! | `removals` | which rows were removed last, for transactions that have read a range |
 //! | this one | [`Table`]: the tree, and all that has to follow its changes |
@@ -23,6 +24,7 @@ mod keys;
 mod leaf;
 mod removals;
 mod row;
+mod scrub;
 mod sides;
 mod sums;
 mod tree;
@@ -32,6 +34,7 @@ pub use history::{Change, Position};
 pub(super) use history::{Exported, History, Horizons, Recorded};
 pub use row::{Expiry, Row, RowRef};
 pub(super) use row::{PackedRow, StoredRow};
+pub use scrub::Scrubbed;
 pub use tree::PREFETCH_ROWS_MAX;
 
 use super::codec::{DecodeError, Reader, copy_span, put_bytes, put_u64};
@@ -40,6 +43,7 @@ use leaf::Probe;
 use meridian_base::{
     invariant,
     key::{Layout, Span, Version},
+    plant::{Bug, planted},
 };
 use removals::{REMOVALS_MAX, Removals};
 use tree::{ALL, Keys, Tree};
@@ -66,6 +70,12 @@ pub(super) struct Table {
     history: Option<Box<History>>,
     /// Rows that were cut out of the tree, until the caller takes them.
     garbage: Garbage,
+    /// The digest of the frozen rows, minus those of the rows that the freeze has returned.
+    frozen_digest: u64,
+    /// Set when the rows of a freeze have not added up to their digest.
+    has_bad_rows: bool,
+    /// Set when a test has changed a row. The audit then leaves the rows to the checks that users have.
+    is_tampered: bool,
 }
 
 fn keys_of(span: &Span) -> Keys<'_> {
@@ -75,7 +85,9 @@ fn keys_of(span: &Span) -> Keys<'_> {
 impl Table {
     /// Asserts that the sums and indexes agree with the rows.
     pub(super) fn audit(&self) {
-        self.rows.audit();
+        if !self.is_tampered {
+            self.rows.audit();
+        }
         self.ends.audit(self.rows.range(ALL, true).map(|row| (row.key(), row.row().expiry)));
         if let Some(history) = self.history() {
             history.audit();
@@ -313,6 +325,7 @@ impl Table {
         };
         let ends = self.ends.extract(moves, rows.next_end_ms());
         let mut right = Self { rows, ends, removals_unknown: self.removals_unknown, ..Self::default() };
+        right.is_tampered = self.is_tampered;
         right.history = self.history.as_mut().map(|history| Box::new(history.split_off(at, layout)));
         right
     }
@@ -386,6 +399,7 @@ impl Table {
     /// From now on [`Table::next_frozen`] returns the rows as they are at this moment.
     pub(super) fn freeze(&mut self) {
         self.undo = Some(UndoLog::new(&self.rows));
+        self.frozen_digest = self.digest();
     }
 
     /// Ends a freeze.
@@ -402,11 +416,13 @@ impl Table {
             let fits = written == 0 || out.len() + key.len() + row.value.len() <= bytes_max;
             if fits {
                 encode_row(key, row, out);
+                self.frozen_digest = self.frozen_digest.wrapping_sub(row.digest(Probe::new(key).crc));
                 written += 1;
             }
             fits
         });
         if !has_gone_on {
+            self.has_bad_rows |= self.frozen_digest != 0 && !planted(Bug::SnapshotAhead);
             self.thaw();
         }
         has_gone_on.then_some(written)

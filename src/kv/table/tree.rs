@@ -344,6 +344,16 @@ impl Tree {
         moved
     }
 
+    /// The block that covers `from`, and all later ones.
+    pub(super) fn blocks_from(&self, from: &[u8]) -> &[Block] {
+        &self.blocks[self.bounds.floor(from)..]
+    }
+
+    /// See [`Block::overwrite`].
+    pub(super) fn overwrite(&mut self, key: &[u8], row: RowRef<'_>, is_in_sums: bool) {
+        self.change(self.bounds.floor(key), |block| block.overwrite(Probe::new(key), row, is_in_sums));
+    }
+
     /// Copies blocks to new memory, from the one that covers `from` on, until that makes `bytes_max`. Returns the lower bound of
     /// the next block.
     pub(super) fn repack(&mut self, from: &[u8], bytes_max: usize) -> Option<&[u8]> {
