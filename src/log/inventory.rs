@@ -63,8 +63,11 @@ impl Inventory {
         self.loss.get().map(String::as_str)
     }
 
-    /// Fails if a loss was found.
-    pub(crate) fn ensure_whole(&self) -> io::Result<()> {
+    /// Checks that no loss was found.
+    ///
+    /// # Errors
+    /// Names the loss.
+    pub fn ensure_whole(&self) -> io::Result<()> {
         self.loss().map_or(Ok(()), |loss| Err(io::Error::other(format!("this node has lost files: {loss}"))))
     }
 

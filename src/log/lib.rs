@@ -15,6 +15,8 @@
 //! | [`snapshots`] | the snapshots, on disk and in memory |
 //! | [`reserve`] | holds room for the time when the disk is full |
 //! | [`inventory`] | notices files that were removed while the node runs |
+//! | `damage`, `source` | describe changed bytes; read a file past the page cache |
+//! | [`aside`] | keeps the files of damaged replicas for a while |
 //! | `waits` | tells a disk that hangs from a slow one |
 //! | `pacing` | makes background writes pause, so that the log has the disk for most of the time |
 //!
@@ -26,6 +28,8 @@
 //! * the entries of a replica are contiguous after recovery: there is no gap between the purge point and the last
 //!   entry.
 
+pub mod aside;
+mod damage;
 mod extent;
 pub mod inventory;
 pub mod memory;
@@ -33,12 +37,15 @@ mod pacing;
 pub mod reserve;
 pub mod segments;
 pub mod snapshots;
+mod source;
 #[cfg(test)]
 mod testing;
 mod tombstones;
 mod usage;
 mod waits;
 
+pub use damage::{LogCursor, LogDamage, is_damage};
+pub use source::first_difference;
 pub use tombstones::TOMBSTONES_KEPT;
 pub use usage::{Holder, LogUsage};
 pub use waits::DiskWait;
@@ -199,6 +206,18 @@ pub trait LogEngine: EntrySource + NodeMeta {
     /// Begins a sync unless the log is busy, so that [`Self::disk_wait`] also shows a hung disk of an idle node. Adds no
     /// record, and does not wait.
     fn probe(&self);
+
+    /// Reads about a megabyte of the log from the disk, and verifies it. Returns the number of bytes; `None` at the end. Blocks.
+    ///
+    /// # Errors
+    /// When a file cannot be read for another cause than damage. [`Self::damage`] tells of that.
+    fn scrub(&self, cursor: &mut LogCursor) -> io::Result<Option<u64>>;
+
+    /// The damage that a scrub, a read or the compaction has found, until no file has it any more.
+    fn damage(&self) -> Option<LogDamage>;
+
+    /// Begins to replace the damaged files by new ones. Does not wait.
+    fn repair(&self) {}
 
     /// Says whether room on the disk is scarce. The log then gives up all files that it can do without.
     fn set_scarce(&self, _is_scarce: bool) {}

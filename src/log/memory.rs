@@ -15,8 +15,8 @@
 //! * everything follows from the order of calls and the given seeds.
 
 use super::{
-    DiskWait, EntrySource, Holder, LogEngine, LogUsage, NodeMeta, OnDurable, OnRead, Record, Recovered, ReplicaKey,
-    extent::Extent, report, tombstones::Tombstones, waits::Waits,
+    DiskWait, EntrySource, Holder, LogCursor, LogDamage, LogEngine, LogUsage, NodeMeta, OnDurable, OnRead, Record,
+    Recovered, ReplicaKey, extent::Extent, report, tombstones::Tombstones, waits::Waits,
 };
 use bytes::Bytes;
 use meridian_base::{
@@ -56,6 +56,8 @@ struct Replica {
     bytes: u64,
     /// Index of an entry that is damaged.
     damaged: Option<u64>,
+    /// Whether a scrub or a read has met that entry.
+    is_damage_found: bool,
 }
 
 impl Replica {
@@ -369,11 +371,17 @@ impl MemoryLog {
         for (key, replica) in &mut disk.durable.replicas {
             if let Some(index) = replica.extent.live.clone().nth(nth) {
                 replica.damaged = Some(index);
+                replica.is_damage_found = false;
                 return Some(entry_at(*key, index));
             }
             nth -= replica.entries.len();
         }
         None
+    }
+
+    /// Undoes [`Self::inject_bit_rot`]. Returns whether an entry was still damaged.
+    pub fn remove_bit_rot(&self) -> bool {
+        self.disk.lock().durable.replicas.values_mut().filter_map(|replica| replica.damaged.take()).count() > 0
     }
 
     /// Number of records that wait for a sync.
@@ -433,6 +441,10 @@ fn survivors(mut records: Vec<(ReplicaKey, Record)>, lose: Lose) -> Vec<(Replica
     records
 }
 
+fn damage_at(key: ReplicaKey, index: u64) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, format!("simulated log: damaged: {}", entry_at(key, index)))
+}
+
 fn entry_at(key: ReplicaKey, index: u64) -> String {
     format!("entry {index} of {} {}", key.0, key.1)
 }
@@ -448,10 +460,17 @@ fn within<'a>(entries: impl Iterator<Item = &'a Bytes>, bytes_max: usize) -> imp
 }
 
 impl EntrySource for MemoryLog {
-    /// Also reads entries that were not synced. Ignores damage: entries written since the node started come from the
-    /// cache.
+    /// Also reads entries that were not synced. Fails if one of `indexes` is damaged.
     fn read(&self, group: PartitionId, replica: ReplicaId, indexes: Range<u64>, bytes_max: usize, done: OnRead) {
         let key = (group, replica);
+        let damaged = self.disk.lock().durable.replicas.get_mut(&key).and_then(|replica| {
+            let index = replica.damaged.filter(|index| indexes.contains(index))?;
+            replica.is_damage_found = true;
+            Some(index)
+        });
+        if let Some(index) = damaged {
+            return done(Err(damage_at(key, index)));
+        }
         let entries = {
             let disk = self.disk.lock();
             let mut known = disk.durable.replicas.get(&key).map_or_else(Cow::default, Cow::Borrowed);
@@ -493,6 +512,19 @@ impl LogEngine for MemoryLog {
         self.disk.lock().waits.current()
     }
 
+    fn scrub(&self, _cursor: &mut LogCursor) -> io::Result<Option<u64>> {
+        self.disk.lock().durable.replicas.values_mut().for_each(|replica| replica.is_damage_found = true);
+        Ok(None)
+    }
+
+    fn damage(&self) -> Option<LogDamage> {
+        let disk = self.disk.lock();
+        let found = disk.durable.replicas.iter().filter(|(_, replica)| replica.is_damage_found);
+        let unreadable: BTreeMap<_, _> = found.filter_map(|(key, replica)| Some((*key, replica.damaged?))).collect();
+        let (key, index) = unreadable.first_key_value()?;
+        Some(LogDamage { what: damage_at(*key, *index).to_string(), unreadable })
+    }
+
     fn probe(&self) {
         self.disk.lock().is_probed = true;
         self.submitted.notify_one();
@@ -508,8 +540,7 @@ impl LogEngine for MemoryLog {
             }
         }
         if let Some((key, index)) = replicas.iter().find_map(|(key, replica)| Some((*key, replica.damaged?))) {
-            let why = format!("simulated log: damaged: {}", entry_at(key, index));
-            return Err(io::Error::new(io::ErrorKind::InvalidData, why));
+            return Err(damage_at(key, index));
         }
         let found = replicas.iter().map(|(key, replica)| (*key, replica.recovered()));
         let destroyed = tombstones.keys().map(|key| (key, Recovered::destroyed()));

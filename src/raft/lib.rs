@@ -53,6 +53,7 @@ pub use group::{
     Group, ReadPoint, Role, Status, WriteError,
     links::Capacity,
     members::{Goal, LAG_MAX, MembersError},
+    repair::AnyGroup,
 };
 pub use reads::leadership_check::{LeadershipCheck, ReadIndexError};
 pub use replica::{

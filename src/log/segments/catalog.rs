@@ -10,8 +10,9 @@
 use super::{
     super::{Holder, LogUsage, Record, Recovered, ReplicaKey, extent::Extent, tombstones::Tombstones},
     entries::Read,
-    index::{Location, ReplicaIndex},
+    index::{Location, ReplicaIndex, Run},
 };
+use crate::{LogDamage, is_damage};
 use std::{
     collections::BTreeMap,
     io,
@@ -36,6 +37,10 @@ pub(super) struct Catalog {
     pub(super) file_bytes: u64,
     /// Set when a write or a read has failed.
     pub(super) has_failed: bool,
+    /// The segments before this one may have been recycled.
+    pub(super) oldest: u64,
+    /// The newest damaged segment, and what is known of all damage.
+    pub(super) damage: Option<(u64, LogDamage)>,
     /// For each replica, how many records that remove entries wait in the queue.
     removals: BTreeMap<ReplicaKey, usize>,
     /// The reads that may not have ended.
@@ -59,6 +64,10 @@ impl Catalog {
         {
             self.removals.insert(key, count - 1);
         }
+        // If the damaged entries are not among the removed ones, the next read finds them again.
+        if let Some((_, damage)) = self.damage.as_mut().filter(|_| record.removes_entries()) {
+            damage.unreadable.remove(&key);
+        }
         if *record == Record::Tombstone {
             self.destroy(key, self.written.segment);
             return Ok(());
@@ -67,6 +76,30 @@ impl Catalog {
             return Err(Extent::destroyed());
         }
         self.replicas.entry(key).or_default().admit(record, self.written.segment)
+    }
+
+    /// Notes damage in a segment, and the replica and the index that could not be read because of it.
+    pub(super) fn note_damage(&mut self, segment: u64, error: &io::Error, unreadable: Option<(ReplicaKey, u64)>) {
+        let (newest, damage) = self.damage.get_or_insert_default();
+        if segment > *newest {
+            *newest = segment;
+            damage.what = error.to_string();
+        }
+        damage.unreadable.extend(unreadable);
+    }
+
+    /// Takes the error of a read of these runs. Returns whether it is damage, after which the log goes on.
+    pub(super) fn bears(&mut self, key: ReplicaKey, runs: &[Run], error: &io::Error) -> bool {
+        let newest = runs.iter().map(|run| run.record.at.segment).max();
+        let Some(segment) = newest.filter(|_| is_damage(error)) else { return false };
+        let is_live = self.replicas.get(&key).is_some_and(|replica| replica.last_before(segment + 1).is_some());
+        self.note_damage(segment, error, is_live.then_some((key, runs[0].indexes.start)));
+        true
+    }
+
+    /// Whether a read of this replica's entries has met damage.
+    pub(super) fn is_unreadable(&self, key: ReplicaKey) -> bool {
+        self.damage.as_ref().is_some_and(|(_, damage)| damage.unreadable.contains_key(&key))
     }
 
     /// Replaces all that is known of a replica by a tombstone in this segment.

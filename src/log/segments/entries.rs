@@ -9,6 +9,7 @@ use super::{
     index::Run,
     scan::{corrupt, path_of},
 };
+use crate::damage::read_error;
 use bytes::Bytes;
 use std::{
     fs::File,
@@ -72,7 +73,8 @@ impl SegmentFile {
         for near in runs.chunk_by(is_near) {
             let start = near[0].record.at.offset;
             let mut bytes = vec![0; (near[near.len() - 1].record.end() - start) as usize];
-            self.file.read_exact_at(&mut bytes, start)?;
+            let place = || format!("{} at offset {start}", path_of(&self.dir, self.segment).display());
+            self.file.read_exact_at(&mut bytes, start).map_err(|error| read_error(place(), &error))?;
             let bytes = Bytes::from(bytes);
             // An entry shares the buffer only if it fills most of it, because it may be kept for long.
             let own = |entry: &[u8]| match entry.len() > bytes.len() / 8 * 7 {

@@ -34,6 +34,7 @@
 //! | `entries` | reads entries again |
 //! | `catalog` | holds the indexes of all replicas, and plans reads |
 //! | `read` | builds the catalog from a directory, and decides whether the end of the log is torn or damaged |
+//! | `scrub` | verifies the segments of a running log |
 //! | `stopped` | reads the log of a node that does not run, also a damaged one |
 //! | `closed` | protects a log whose last sync may have failed before the node stopped |
 //! | `synced_end` | tells how far the log reaches |
@@ -69,6 +70,7 @@ mod progress;
 mod queue;
 mod read;
 mod scan;
+mod scrub;
 mod stopped;
 mod sync_times;
 mod synced_end;
@@ -84,7 +86,10 @@ pub use progress::ScanProgress;
 pub use queue::{QUEUE_BYTES_MAX, SYNC_BYTES_MAX};
 pub use writer::SEGMENTS_KEPT;
 
-use super::{DiskWait, EntrySource, LogEngine, LogUsage, NodeMeta, OnDurable, OnRead, Record, Recovered, ReplicaKey};
+use super::{
+    DiskWait, EntrySource, LogCursor, LogDamage, LogEngine, LogUsage, NodeMeta, OnDurable, OnRead, Record, Recovered,
+    ReplicaKey,
+};
 use bytes::Bytes;
 use catalog::Catalog;
 use files::Files;
@@ -216,10 +221,12 @@ impl EntrySource for SegmentLog {
     fn read(&self, group: PartitionId, replica: ReplicaId, indexes: Range<u64>, bytes_max: usize, done: OnRead) {
         let key = (group, replica);
         let read = self.catalog.lock().read_at_once(key, indexes.clone(), bytes_max);
-        match read.map(|read| env::blocking(|| read.entries(&self.dir))) {
-            Some(Ok(entries)) => done(Ok(entries)),
-            Some(Err(error)) => self.push(Job::ReadFailed { error, done }),
-            None => self.push(Job::Read { key, indexes, bytes_max, done }),
+        let Some(read) = read else { return self.push(Job::Read { key, indexes, bytes_max, done }) };
+        match env::blocking(|| read.entries(&self.dir)) {
+            Err(error) if !self.catalog.lock().bears(key, &read.runs, &error) => {
+                self.push(Job::ReadFailed { error, done })
+            }
+            entries => done(entries),
         }
     }
 }
@@ -243,6 +250,18 @@ impl LogEngine for SegmentLog {
 
     fn probe(&self) {
         self.queue.probe();
+    }
+
+    fn scrub(&self, cursor: &mut LogCursor) -> io::Result<Option<u64>> {
+        scrub::step(&self.dir, &self.catalog, cursor)
+    }
+
+    fn damage(&self) -> Option<LogDamage> {
+        self.catalog.lock().damage.as_ref().map(|(_, damage)| damage.clone())
+    }
+
+    fn repair(&self) {
+        self.push(Job::Repair);
     }
 
     fn set_scarce(&self, is_scarce: bool) {

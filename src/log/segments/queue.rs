@@ -35,6 +35,8 @@ pub(super) enum Job {
     Recover(SyncSender<io::Result<AllRecovered>>),
     /// Says whether room on the disk is scarce.
     Scarce(bool),
+    /// Begins to replace the damaged segments.
+    Repair,
     /// Finds out whether the disk answers.
     Probe,
 }
@@ -54,7 +56,12 @@ impl Job {
                 Record::Truncate { .. } | Record::Tombstone => 0,
             },
             Self::Meta { value, .. } => value.len(),
-            Self::Read { .. } | Self::ReadFailed { .. } | Self::Recover(_) | Self::Scarce(_) | Self::Probe => 0,
+            Self::Read { .. }
+            | Self::ReadFailed { .. }
+            | Self::Recover(_)
+            | Self::Scarce(_)
+            | Self::Repair
+            | Self::Probe => 0,
         };
         payload + JOB_BYTES
     }

@@ -185,8 +185,7 @@ impl LogOnDisk {
                 dir,
                 format!(
                     "{} at offset {}: frame {} cannot be read, yet there is frame {frame} in {}: bytes have changed on \
-                     the disk. This node cannot be trusted to remember what it acknowledged: keep its data directory, \
-                     and replace the node (docs/operate/replace-a-node.md); `meridian backup create --data` reads what is left",
+                     the disk",
                     scan.path.display(),
                     self.end,
                     self.next,

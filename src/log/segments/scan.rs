@@ -3,10 +3,9 @@
 //! It holds one frame in memory, or [`WINDOW_BYTES`] if that is more, and reads each byte once.
 
 use super::frame::{FrameHead, HEAD_BYTES, SegmentHead};
+use crate::{damage::read_error, source::Source};
 use std::{
-    fs::{self, File},
-    io,
-    os::unix::fs::FileExt as _,
+    fs, io,
     path::{Path, PathBuf},
 };
 
@@ -48,13 +47,13 @@ pub(super) fn corrupt(dir: &Path, why: impl std::fmt::Display) -> io::Error {
 
 /// The same error, with the file in which it happened.
 pub(super) fn in_file(path: &Path, error: &io::Error) -> io::Error {
-    io::Error::new(error.kind(), format!("{}: {error}", path.display()))
+    read_error(path.display(), error)
 }
 
 /// Reads one segment. The offsets of successive calls must not fall.
 pub(super) struct Scan {
     pub(super) path: PathBuf,
-    file: File,
+    file: Source,
     /// Size of the file.
     pub(super) len: u64,
     /// Its first `filled` bytes are those of the file from `start` on.
@@ -65,9 +64,13 @@ pub(super) struct Scan {
 
 impl Scan {
     pub(super) fn open(dir: &Path, segment: u64) -> io::Result<Self> {
+        Self::open_with(dir, segment, Source::cached)
+    }
+
+    pub(super) fn open_with(dir: &Path, segment: u64, open: fn(&Path) -> io::Result<Source>) -> io::Result<Self> {
         let path = path_of(dir, segment);
-        let file = File::open(&path).map_err(|error| in_file(&path, &error))?;
-        let len = file.metadata().map_err(|error| in_file(&path, &error))?.len();
+        let file = open(&path).map_err(|error| in_file(&path, &error))?;
+        let len = file.size().map_err(|error| in_file(&path, &error))?;
         Ok(Self { path, file, len, window: Vec::new(), start: 0, filled: 0 })
     }
 
@@ -128,6 +131,6 @@ impl Scan {
         self.start = offset;
         self.filled = count;
         let read = self.file.read_exact_at(&mut self.window[known.len()..count], offset + known.len() as u64);
-        read.map_err(|error| in_file(&self.path, &error))
+        read.map_err(|error| read_error(format_args!("{} at offset {offset}", self.path.display()), &error))
     }
 }

@@ -5,6 +5,7 @@ mod full_disk;
 mod lost_files;
 mod reads;
 mod rest;
+mod scrub;
 
 use super::{
     super::{

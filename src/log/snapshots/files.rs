@@ -19,9 +19,11 @@
 
 use super::{Content, SnapshotHandle, SnapshotStore, SnapshotWriter};
 use crate::{
+    damage::read_error,
     inventory::Inventory,
     pacing::sync_and_pause,
     reserve::{self, Reserve},
+    source::Source,
 };
 use bytes::{Bytes, BytesMut};
 use meridian_base::{
@@ -125,7 +127,17 @@ impl FileSnapshots {
         Ok(Self { inventory, ..self })
     }
 
-    fn path(&self, group: PartitionId, replica: ReplicaId) -> PathBuf {
+    fn open_latest(&self, path: &Path, open: fn(&Path) -> io::Result<Source>) -> io::Result<Option<SnapshotHandle>> {
+        let reader = Arc::downgrade(&self.readers);
+        self.inventory.check_file(path).map_err(|error| at(path, error))?;
+        match open(path) {
+            Ok(file) => FileContent::open(file, path, reader).map(Some),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(at(path, error)),
+        }
+    }
+
+    pub(crate) fn path(&self, group: PartitionId, replica: ReplicaId) -> PathBuf {
         self.dir.join(format!("{}-{}{SUFFIX}", group.0, replica.0))
     }
 }
@@ -158,13 +170,11 @@ impl SnapshotStore for FileSnapshots {
     }
 
     fn latest(&self, group: PartitionId, replica: ReplicaId) -> io::Result<Option<SnapshotHandle>> {
-        let (path, reader) = (self.path(group, replica), Arc::downgrade(&self.readers));
-        self.inventory.check_file(&path).map_err(|error| at(&path, error))?;
-        match File::open(&path) {
-            Ok(file) => FileContent::open(file, &path, reader).map(Some),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(at(&path, error)),
-        }
+        self.open_latest(&self.path(group, replica), Source::cached)
+    }
+
+    fn latest_on_disk(&self, group: PartitionId, replica: ReplicaId) -> io::Result<Option<SnapshotHandle>> {
+        self.open_latest(&self.path(group, replica), Source::direct)
     }
 
     fn remove(&self, group: PartitionId, replica: ReplicaId) -> io::Result<()> {
@@ -314,7 +324,7 @@ impl SnapshotWriter for FileWriter {
             }
         }
         self.inventory.add(&self.path, self.end);
-        FileContent::open(file, &self.path, reader)
+        FileContent::open(file.into(), &self.path, reader)
     }
 }
 
@@ -329,7 +339,7 @@ impl Drop for FileWriter {
 }
 
 pub(super) struct FileContent {
-    file: File,
+    file: Source,
     path: PathBuf,
     id: u64,
     _reader: Weak<()>,
@@ -337,7 +347,7 @@ pub(super) struct FileContent {
 
 impl FileContent {
     /// Checks header, length and metadata. The content is checked when it is read.
-    fn open(file: File, path: &Path, reader: Weak<()>) -> io::Result<SnapshotHandle> {
+    fn open(file: Source, path: &Path, reader: Weak<()>) -> io::Result<SnapshotHandle> {
         let mut head = [0; HEADER_BYTES];
         file.read_exact_at(&mut head, 0).map_err(|error| at(path, error))?;
         let number = |from: usize| u32::from_le_bytes([head[from], head[from + 1], head[from + 2], head[from + 3]]);
@@ -354,7 +364,7 @@ impl FileContent {
         let chunks = len.div_ceil(CHUNK_BYTES as u64);
         let meta_at = HEADER_BYTES as u64 + len + chunks * CRC_BYTES as u64;
         let total = meta_at + u64::from(meta_len) + CRC_BYTES as u64;
-        let actual = file.metadata()?.len();
+        let actual = file.size()?;
         if actual != total {
             return Err(corrupt(path, actual.min(total), &format!("{actual} bytes instead of {total}")));
         }
@@ -386,7 +396,9 @@ impl FileContent {
     /// The bytes at `place`, and the checksum that is stored after them.
     fn checked(&self, place: u64, len: usize) -> io::Result<(Bytes, u32)> {
         let mut bytes = vec![0; len + CRC_BYTES];
-        self.file.read_exact_at(&mut bytes, place).map_err(|error| at(&self.path, error))?;
+        self.file
+            .read_exact_at(&mut bytes, place)
+            .map_err(|error| read_error(format_args!("{} at offset {place}", self.path.display()), &error))?;
         let mut crc = [0; CRC_BYTES];
         crc.copy_from_slice(&bytes[len..]);
         bytes.truncate(len);
@@ -418,7 +430,7 @@ fn meta_crc(id: u64, meta: &[u8]) -> u32 {
 }
 
 fn at(path: &Path, error: io::Error) -> io::Error {
-    io::Error::new(error.kind(), format!("{}: {error}", path.display()))
+    read_error(path.display(), &error)
 }
 
 fn corrupt(path: &Path, offset: u64, why: &str) -> io::Error {

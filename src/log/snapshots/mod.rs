@@ -31,6 +31,14 @@ pub trait SnapshotStore: Send + Sync + 'static {
     /// When it is damaged or cannot be read.
     fn latest(&self, group: PartitionId, replica: ReplicaId) -> io::Result<Option<SnapshotHandle>>;
 
+    /// As [`Self::latest`], but all reads go to the disk and not to the page cache.
+    ///
+    /// # Errors
+    /// When it is damaged or cannot be read.
+    fn latest_on_disk(&self, group: PartitionId, replica: ReplicaId) -> io::Result<Option<SnapshotHandle>> {
+        self.latest(group, replica)
+    }
+
     /// Removes the snapshot of a replica, if there is one.
     ///
     /// # Errors

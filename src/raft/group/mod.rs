@@ -8,6 +8,7 @@ mod disk;
 mod fresh;
 pub(crate) mod links;
 pub(crate) mod members;
+pub(crate) mod repair;
 mod write;
 
 pub use write::WriteError;

@@ -101,6 +101,11 @@ impl<'a> Session<'a> {
         if !heartbeat && network.withheld.contains(*node) {
             return Err(Unreachable::from_string(WITHHELD).into());
         }
+        // openraft purges nothing that a session may still read, and only a purge removes damaged entries.
+        let first = request.prev_log_id.map_or(0, |prev| prev.index + 1);
+        if !heartbeat && request.entries.is_empty() && first == network.unreadable_from.load(Ordering::Acquire) {
+            return Err(Unreachable::from_string("the next entries are damaged; a snapshot follows").into());
+        }
         if network.pauses.is_due(*since, &network.endpoint) {
             return Err(Unreachable::from_string("no quorum answers; pausing so that the others can elect").into());
         }

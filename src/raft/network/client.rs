@@ -82,6 +82,8 @@ pub(crate) struct Network {
     pub(crate) vote_times: Arc<VoteTimes>,
     /// The index up to which the log is to be purged, although a replica may lack these entries.
     pub(crate) purge_wanted: Arc<AtomicU64>,
+    /// See [`Log::unreadable_from`](crate::storage::log::Log::unreadable_from).
+    pub(crate) unreadable_from: Arc<AtomicU64>,
     /// When this leader pauses its append requests.
     pub(crate) pauses: LeaderPauses,
     /// The voters that get entries at once.

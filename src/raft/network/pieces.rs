@@ -138,7 +138,7 @@ impl PeerClient {
             let is_trial = failures.0.is_some();
             while sent < handle.len && in_flight.len() < if is_trial { 1 } else { PIECES_IN_FLIGHT_MAX } {
                 let read = self.network.snapshots.read(handle, sent, PIECE_BYTES).await;
-                let content = read.map_err(|error| NetworkError::new(&error))?;
+                let content = read.map_err(|error| Unreachable::new(&error))?;
                 if content.is_empty() {
                     return Err(NetworkError::from_string("the snapshot is shorter than it should be").into());
                 }

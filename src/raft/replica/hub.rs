@@ -20,6 +20,7 @@ use crate::{
         compactor::{Compactions, Compactor},
         snapshot_rule::Room,
     },
+    storage::snapshots::DamagedSnapshots,
     storage::{
         intake::{Incoming, Intake},
         log::Log,
@@ -108,6 +109,7 @@ pub struct RaftHub {
     pub(crate) first_snapshot_slots: Semaphore,
     pub(crate) snapshot_rate: Arc<RateLimit>,
     pub(crate) intake: Arc<Intake>,
+    pub(crate) damaged_snapshots: DamagedSnapshots,
     pub(crate) next_number: Arc<AtomicU64>,
     pub(crate) idle: Arc<IdleGroups>,
     pub(crate) checks: Arc<SharedChecks>,
@@ -163,6 +165,7 @@ impl RaftHub {
             clock,
             openraft,
             intake: Arc::default(),
+            damaged_snapshots: Arc::default(),
             snapshot_rate: Arc::new(RateLimit::new(config.snapshot_bytes_per_s)),
             first_snapshot_slots: Semaphore::new(config.snapshots_at_a_time.max(1)),
             config,
@@ -225,6 +228,12 @@ impl RaftHub {
     #[must_use]
     pub fn incoming(&self) -> Incoming {
         self.intake.incoming()
+    }
+
+    /// The running replicas whose stored snapshots a scrub or a transfer has found damaged, each with the file and the offset.
+    #[must_use]
+    pub fn damaged_snapshots(&self) -> BTreeMap<PartitionId, String> {
+        self.damaged_snapshots.lock().clone()
     }
 
     /// How often the budget of the log has taken effect.

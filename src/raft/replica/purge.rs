@@ -23,7 +23,7 @@ const SCARCE_KEEP_BYTES: u64 = 64 << 10;
 pub(crate) const FULL_LOG_BYTES_MAX: u64 = 16 << 20;
 
 /// Time limit for a snapshot. Afterwards its slot goes to another replica.
-const SNAPSHOT_DEADLINE: Duration = Duration::from_secs(600);
+pub(crate) const SNAPSHOT_DEADLINE: Duration = Duration::from_secs(600);
 
 impl RunningReplica {
     /// Whether the node of another member is absent, or was lately.
@@ -63,7 +63,7 @@ impl RunningReplica {
     }
 
     /// The last purged index, and the index of the snapshot that is stored and that openraft knows.
-    fn purged_and_snapshot(&self) -> (u64, u64) {
+    pub(crate) fn purged_and_snapshot(&self) -> (u64, u64) {
         let (purged, snapshot) = self.metrics(|metrics| (metrics.purged, metrics.snapshot));
         (purged.map_or(0, |at| at.index), snapshot.map_or(0, |at| at.index).min(self.snapshots.stored_index()))
     }
@@ -108,7 +108,7 @@ impl RunningReplica {
         Some(purge_upto(marks, room, self.other_members(near))).filter(|upto| *upto > purged)
     }
 
-    fn purge_to(&self, upto: u64) -> impl Future<Output = ()> + use<> {
+    pub(crate) fn purge_to(&self, upto: u64) -> impl Future<Output = ()> + use<> {
         hard_invariant!(
             upto <= self.snapshots.stored_index(),
             "the log is purged only up to a stored snapshot: {upto}"

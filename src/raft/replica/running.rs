@@ -80,6 +80,8 @@ pub(crate) struct RunningReplica {
     pub(crate) reads: Arc<ReadIndexes>,
     pub(crate) leadership: watch::Sender<Leadership>,
     pub(crate) stopping: AtomicBool,
+    /// See [`Group::has_wrong_state`](crate::Group::has_wrong_state).
+    pub(crate) has_wrong_state: AtomicBool,
     /// Bytes of the commands that are proposed and not applied yet.
     pub(crate) proposed_bytes: Arc<AtomicU64>,
     /// Whether a task is taking a snapshot, or waits until it can.
@@ -114,6 +116,7 @@ fn network(
         leases: Arc::clone(&hub.leases),
         vote_times: Arc::clone(log.vote_times()),
         purge_wanted: Arc::default(),
+        unreadable_from: Arc::clone(log.unreadable_from()),
         pauses: pauses.clone(),
         fast_quorum: Arc::new(FastQuorum::new(replica, Arc::clone(&pace))),
         pace,
@@ -183,6 +186,7 @@ impl RunningReplica {
             reads,
             leadership,
             stopping: AtomicBool::new(false),
+            has_wrong_state: AtomicBool::new(false),
             proposed_bytes: Arc::default(),
             snapshotting: AtomicBool::new(false),
             guess: Mutex::default(),
@@ -263,11 +267,17 @@ impl RunningReplica {
     /// Stops taking part in the group. Returns when the replica writes nothing more, so not while a sync of its vote
     /// hangs. Idempotent.
     pub(crate) async fn shutdown(self: &Arc<Self>) {
+        // The task is cancelled only when the whole node is being torn down.
+        let _ = self.begin_shutdown().await;
+    }
+
+    /// As [`Self::shutdown`], without waiting.
+    pub(crate) fn begin_shutdown(self: &Arc<Self>) -> tokio::task::JoinHandle<()> {
         self.stopping.store(true, Ordering::Release);
         self.hub.remove(self.group, self.me.id);
         let running = Arc::clone(self);
         // In a task of its own, so that it goes on if the caller stops waiting.
-        let stopped = env::spawn(async move {
+        env::spawn(async move {
             if running.raft.shutdown().await.is_err() {
                 tracing::warn!(group = %running.group, "openraft's core did not end cleanly");
             }
@@ -279,9 +289,7 @@ impl RunningReplica {
                 tracing::warn!(group = %running.group, "openraft has not dropped the state machine in time");
             }
             running.cell.applied_index().close();
-        });
-        // The task is cancelled only when the whole node is being torn down.
-        let _ = stopped.await;
+        })
     }
 
     /// Stops the replica, removes everything that it has stored, and makes sure that its id is never opened again.

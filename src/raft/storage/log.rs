@@ -33,6 +33,7 @@ use std::{
     io,
     ops::{Bound, Range, RangeBounds},
     sync::Arc,
+    sync::atomic::{AtomicU64, Ordering},
     time::Duration,
 };
 use tokio::{sync::oneshot, time::Instant};
@@ -46,6 +47,9 @@ const APPLY_READ_ENTRIES: u64 = 64;
 /// Applied entries leave the memory when it holds more bytes of entries than this. Those that stay are for replicas
 /// that are a little behind.
 const MEMORY_BYTES: u64 = 1 << 20;
+
+/// Pause before a leader tries again to read damaged entries.
+const DAMAGE_PAUSE: Duration = Duration::from_millis(500);
 
 /// The size of a log counts this much per entry, besides the entry's bytes.
 const ENTRY_OVERHEAD_BYTES: u64 = 128;
@@ -240,6 +244,7 @@ struct Shared {
     contents: Mutex<Contents>,
     vote: Mutex<Option<Vote>>,
     vote_times: Arc<VoteTimes>,
+    unreadable_from: Arc<AtomicU64>,
     syncs: Arc<Mutex<Syncs>>,
     /// [`MEMORY_BYTES`], or less if the settings say so.
     memory_bytes: u64,
@@ -270,6 +275,16 @@ impl Log {
     /// How long the latest entries took to become durable.
     pub(crate) fn sync_time(&self) -> Duration {
         self.0.syncs.lock().time
+    }
+
+    /// The index from which entries for another replica could last not be read, because they are damaged.
+    pub(crate) fn unreadable_from(&self) -> &Arc<AtomicU64> {
+        &self.0.unreadable_from
+    }
+
+    /// The last entry that is known to be committed.
+    pub(crate) fn committed(&self) -> Option<LogId> {
+        self.0.contents.lock().committed
     }
 
     pub(crate) fn vote_times(&self) -> &Arc<VoteTimes> {
@@ -312,6 +327,7 @@ impl Log {
             contents: Mutex::new(contents),
             vote: Mutex::new(vote),
             vote_times: Arc::default(),
+            unreadable_from: Arc::new(u64::MAX.into()),
             memory_bytes,
         })))
     }
@@ -403,7 +419,16 @@ impl RaftLogReader<Types> for Log {
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
-        let entries = self.next(start, end, APPEND_BYTES).await?;
+        let entries = match self.next(start, end, APPEND_BYTES).await {
+            // An error would stop the replica, whose memory can still repair the log. Without entries, openraft makes an empty
+            // request, at which `network::appends` ends the session.
+            Err(error) if meridian_log::is_damage(&error) && self.0.engine.damage().is_some() => {
+                self.0.unreadable_from.store(start, Ordering::Release);
+                tokio::time::sleep(DAMAGE_PAUSE).await;
+                return Ok(Vec::new());
+            }
+            entries => entries?,
+        };
         match entries.first() {
             Some(first) if first.log_id.index == start => Ok(entries),
             None if start >= end => Ok(entries),

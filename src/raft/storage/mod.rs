@@ -4,6 +4,7 @@
 //! takes the state of a machine, and [`snapshots`] replaces a machine by a received state.
 //! [`intake`] decides how many states a node receives at once.
 
+mod chunks;
 pub(crate) mod growth;
 pub(crate) mod intake;
 pub(crate) mod log;

@@ -1,9 +1,5 @@
 //! The snapshots of one replica: storing, restoring and receiving them.
 //!
-//! A machine gives its state in chunks. The stored content is the chunks one after the other, each with its length in
-//! four bytes before it. On the way to another node the content is divided into pieces of other sizes; [`ChunkDecoder`]
-//! restores the chunks.
-//!
 //! Invariants:
 //! * A stored snapshot is replaced only by a newer one. If a received snapshot was installed while another was being
 //!   taken, the one that was taken is dropped. Otherwise the log, which was purged up to the newer one, could not be
@@ -15,23 +11,28 @@
 
 use crate::{
     storage::{
+        chunks::{ChunkDecoder, with_length},
         growth::{Growth, NodeGrowth},
-        machine::{AnyMachine, AnyRestorer, Restored, position},
+        machine::{AnyMachine, Restored, position},
         receivers::Receivers,
     },
     types::{SnapshotMeta, Types, codec},
 };
-use bytes::{BufMut as _, Bytes, BytesMut};
+use bytes::{Bytes, BytesMut};
 use meridian_base::{
     hard_invariant,
     key::{PartitionId, ReplicaId},
 };
 use meridian_env as env;
-use meridian_log::snapshots::{CHUNK_BYTES as STORED_CHUNK_BYTES, SnapshotHandle, SnapshotStore, SnapshotWriter};
+use meridian_log::{
+    is_damage,
+    snapshots::{CHUNK_BYTES as STORED_CHUNK_BYTES, SnapshotHandle, SnapshotStore, SnapshotWriter},
+};
 use meridian_telemetry as telemetry;
 use openraft::alias::SnapshotOf;
 use rand::RngExt as _;
 use std::{
+    collections::BTreeMap,
     io,
     sync::{
         Arc,
@@ -55,9 +56,6 @@ const FRESH_REPEATED_WITHIN: Duration = Duration::from_secs(60);
 
 /// Size of the chunks that a machine is asked for. The machine is locked while it makes one.
 pub(crate) const FREEZE_BYTES: usize = 128 << 10;
-
-/// Largest chunk that is accepted. A machine exceeds [`FREEZE_BYTES`] by one row at most.
-const CHUNK_BYTES_MAX: usize = 64 << 20;
 
 /// Keeps the data from which the state of a seeded replica can be built again, such as the parent's log after a split.
 /// It is dropped when the state is durable.
@@ -96,6 +94,9 @@ struct FreshRequest {
     served_at: Option<Instant>,
 }
 
+/// The running replicas of a node whose stored snapshots are damaged, each with the file and the offset.
+pub(crate) type DamagedSnapshots = Arc<parking_lot::Mutex<BTreeMap<PartitionId, String>>>;
+
 /// Stores the snapshots of one replica, and counts how much the log has grown since the last one.
 pub(crate) struct ReplicaSnapshots {
     group: PartitionId,
@@ -113,6 +114,9 @@ pub(crate) struct ReplicaSnapshots {
     stored_bytes: AtomicU64,
     /// Log index of the stored snapshot; 0 if there is none.
     stored_index: AtomicU64,
+    /// The metadata of the stored snapshot, once the machine has its state.
+    stored_meta: parking_lot::Mutex<Option<SnapshotMeta>>,
+    damaged: DamagedSnapshots,
     /// How large the state was that the stored snapshot has.
     state_bytes: AtomicU64,
     /// When a snapshot last failed.
@@ -143,6 +147,8 @@ impl ReplicaSnapshots {
             is_hurried: AtomicBool::new(false),
             stored_bytes: AtomicU64::new(0),
             stored_index: AtomicU64::new(0),
+            stored_meta: parking_lot::Mutex::default(),
+            damaged: Arc::default(),
             state_bytes: AtomicU64::new(0),
             failed_at: parking_lot::Mutex::default(),
             growth: parking_lot::Mutex::default(),
@@ -158,6 +164,19 @@ impl ReplicaSnapshots {
     /// Counts the applied entries for the node, too.
     pub(crate) fn counted_in(self, node: &Arc<NodeGrowth>) -> Self {
         Self { node_growth: Some(Arc::clone(node)), ..self }
+    }
+
+    /// Reports damage to the node.
+    pub(crate) fn reporting_to(self, node: &DamagedSnapshots) -> Self {
+        Self { damaged: Arc::clone(node), ..self }
+    }
+
+    /// Takes the error of a read of the stored snapshot. Damage is reported until that snapshot is replaced.
+    pub(crate) fn note_unreadable(&self, error: &io::Error) {
+        let mut damaged = self.damaged.lock();
+        if is_damage(error) && !self.is_closed() {
+            damaged.entry(self.group).or_insert_with(|| error.to_string());
+        }
     }
 
     /// Counts entries that were applied.
@@ -266,6 +285,7 @@ impl ReplicaSnapshots {
     /// Stores nothing from now on. Waits until the snapshot that is being stored is done.
     pub(crate) async fn close(&self) {
         self.closed.store(true, Ordering::Release);
+        self.damaged.lock().remove(&self.group);
         self.answer_fresh();
         drop(self.replacing.lock().await);
     }
@@ -321,7 +341,15 @@ impl ReplicaSnapshots {
             return Ok(Some(Snapshot { meta: meta.clone(), snapshot: Content::Nothing }));
         }
         let (store, group, replica) = (Arc::clone(&self.store), self.group, self.replica);
-        let Some(handle) = self.io(move || store.latest(group, replica)).await? else { return Ok(None) };
+        let latest = self.io(move || store.latest(group, replica)).await;
+        // An error would stop the replica, whose memory can still repair the file.
+        if let Some(error) = latest.as_ref().err().filter(|error| is_damage(error))
+            && let Some(meta) = self.stored_meta.lock().clone()
+        {
+            self.note_unreadable(error);
+            return Ok(Some(Snapshot { meta, snapshot: Content::Nothing }));
+        }
+        let Some(handle) = latest? else { return Ok(None) };
         let meta = codec::decode_meta(&handle.meta)?;
         Ok(Some(Snapshot { meta, snapshot: Content::Stored(handle) }))
     }
@@ -378,8 +406,10 @@ impl ReplicaSnapshots {
         self.simulate_disk().await;
         let index = position(meta.last_log_id.as_ref()).index;
         hard_invariant!(self.stored_index() <= index, "no snapshot replaces a newer one: {index}");
-        let meta = codec::encode_meta(meta);
-        let handle = self.io(move || writer.finish(meta)).await?;
+        let encoded = codec::encode_meta(meta);
+        let handle = self.io(move || writer.finish(encoded)).await?;
+        *self.stored_meta.lock() = Some(meta.clone());
+        self.damaged.lock().remove(&self.group);
         self.stored_bytes.store(handle.len, Ordering::Release);
         self.stored_index.store(index, Ordering::Release);
         self.drop_claims();
@@ -407,6 +437,7 @@ impl ReplicaSnapshots {
             Ok(content.freeze())
         })
         .await
+        .inspect_err(|error| self.note_unreadable(error))
     }
 
     /// Replaces the machine by the one in the snapshot. A received snapshot is stored first.
@@ -420,6 +451,7 @@ impl ReplicaSnapshots {
                 self.stored_bytes.store(handle.len, Ordering::Release);
                 self.stored_index.store(at.index, Ordering::Release);
                 cell.replace(self.decode(handle, ChunkDecoder::new(cell.restorer())).await?, at);
+                *self.stored_meta.lock() = Some(meta.clone());
             }
             Content::Received(Received { writer, restored }) => {
                 cell.freezable().await;
@@ -468,55 +500,6 @@ fn decode_piece(handle: &SnapshotHandle, offset: u64, decoder: &mut ChunkDecoder
 
 fn damaged(why: String) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("damaged snapshot: {why}"))
-}
-
-pub(super) fn with_length(chunk: Bytes) -> Vec<Bytes> {
-    let len = u32::try_from(chunk.len()).expect("a chunk is far below 4 GiB");
-    vec![Bytes::copy_from_slice(&len.to_be_bytes()), chunk]
-}
-
-/// Restores the chunks from pieces of any size, and passes them to a restorer.
-pub(crate) struct ChunkDecoder {
-    restorer: Box<dyn AnyRestorer>,
-    pending: BytesMut,
-}
-
-impl ChunkDecoder {
-    #[must_use]
-    pub(crate) fn new(restorer: Box<dyn AnyRestorer>) -> Self {
-        Self { restorer, pending: BytesMut::new() }
-    }
-
-    /// Takes the next piece of the content.
-    ///
-    /// # Errors
-    /// When the content is damaged.
-    pub(crate) fn feed(&mut self, piece: Bytes) -> Result<(), String> {
-        self.pending.put(piece);
-        while let Some((head, rest)) = self.pending.split_first_chunk::<4>() {
-            let len = u32::from_be_bytes(*head) as usize;
-            if len > CHUNK_BYTES_MAX {
-                return Err(format!("a chunk of {len} bytes"));
-            }
-            if rest.len() < len {
-                break;
-            }
-            let mut chunk = self.pending.split_to(4 + len).freeze();
-            self.restorer.feed(chunk.split_off(4))?;
-        }
-        Ok(())
-    }
-
-    /// Returns the machine.
-    ///
-    /// # Errors
-    /// When content is missing or damaged.
-    pub(crate) fn finish(self) -> Result<Restored, String> {
-        if !self.pending.is_empty() {
-            return Err("the last chunk is incomplete".into());
-        }
-        self.restorer.finish()
-    }
 }
 
 /// A snapshot that is being received.

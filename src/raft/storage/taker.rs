@@ -2,9 +2,10 @@
 
 use crate::{
     storage::{
+        chunks::with_length,
         growth::Growth,
         machine::{AnyMachine, SnapshotStep},
-        snapshots::{Claim, Content, FREEZE_BYTES, ReplicaSnapshots, Snapshot, with_length},
+        snapshots::{Claim, Content, FREEZE_BYTES, ReplicaSnapshots, Snapshot},
     },
     types::{SnapshotMeta, Types},
 };

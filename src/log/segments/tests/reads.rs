@@ -70,9 +70,9 @@ fn entries_are_read_while_the_writer_is_busy_unless_they_may_be_replaced() {
 }
 
 #[test]
-fn a_read_of_a_damaged_record_ends_the_use_of_the_log() {
+fn a_read_of_a_damaged_record_fails_and_the_log_goes_on() {
     let dir = tempfile::tempdir().unwrap();
-    let log = SegmentLog::open(dir.path(), SegmentOptions { on_fatal: |_| {}, ..TINY }).unwrap();
+    let log = SegmentLog::open(dir.path(), TINY).unwrap();
     put(&log, A, append(0, 3)).unwrap();
     let path = scan::path_of(dir.path(), 1);
     let mut bytes = fs::read(&path).unwrap();
@@ -83,7 +83,8 @@ fn a_read_of_a_damaged_record_ends_the_use_of_the_log() {
     log.read(A.0, A.1, 0..3, usize::MAX, Box::new(move |entries| sender.send(entries).unwrap()));
     let error = read.recv().unwrap().unwrap_err().to_string();
     assert!(error.contains("1.segment at offset 80: a record can no longer be read"), "{error}");
-    put(&log, A, append(3, 1)).unwrap_err();
+    assert_eq!(log.damage().unwrap().unreadable, [(A, 0)].into());
+    put(&log, A, append(3, 1)).unwrap();
 }
 
 #[test]

@@ -18,6 +18,9 @@
 //!
 //! So copying all live entries once frees at least as many bytes, or half as many at rest.
 //!
+//! A damaged segment is repaired in the same way: it is copied and removed, after all older ones. Each record is verified before
+//! it is copied. A damaged one holds its segment until its replica has taken a snapshot and purged it.
+//!
 //! Writes wait for this work, so each sync does a bounded part of it: see [`Budget`] and [`SEGMENTS_FREED_MAX`]. A plan looks
 //! only at the first run of each stretch of the index.
 //!
@@ -86,6 +89,8 @@ pub(super) struct Compaction {
     copying: Option<Copying>,
     /// The segments before this one are compacted also if nobody writes. Copies lie in later ones, so this ends.
     idle_below: u64,
+    /// The segments before this one must go, because the last of them is damaged.
+    repair_below: u64,
     /// Whether to check after the next frame if the current segment should end early.
     may_end_early: bool,
 }
@@ -136,6 +141,10 @@ impl Budget {
 }
 
 impl Compaction {
+    pub(super) const fn must_replace(&self, segment: u64) -> bool {
+        segment < self.repair_below
+    }
+
     /// To be called when the log has a new segment.
     pub(super) const fn request(&mut self) {
         self.requested = true;
@@ -153,9 +162,27 @@ impl Writer {
         }
     }
 
+    /// Begins to replace the damaged segments. Returns whether there are any.
+    pub(super) fn begin_repair(&mut self) -> bool {
+        let Some((segment, _)) = self.catalog.lock().damage else { return false };
+        self.compaction.repair_below = segment + 1;
+        self.compaction.request();
+        true
+    }
+
+    /// Recycles the segments that are not needed. The file of a damaged one is not used again, because its blocks may be bad.
+    pub(super) fn recycle(&mut self) -> io::Result<()> {
+        self.files.recycle()?;
+        let gone = self.catalog.lock().damage.take_if(|(segment, _)| *segment < self.files.oldest);
+        if gone.is_some() {
+            self.files.give_up_spares();
+        }
+        Ok(())
+    }
+
     /// Begins to bring the files down to what a resting log may have. To be called between two frames.
     pub(super) fn begin_rest(&mut self) -> io::Result<()> {
-        self.files.recycle()?;
+        self.recycle()?;
         self.files.trim()?;
         if self.is_too_long_at_rest() {
             let last = self.files.last();
@@ -203,7 +230,8 @@ impl Writer {
     /// Whether frames should be written for the compaction alone.
     pub(super) const fn is_shrinking(&self) -> bool {
         let Compaction { requested, copying, idle_below, .. } = &self.compaction;
-        (*requested || copying.is_some()) && self.files.oldest < *idle_below
+        (*requested || copying.is_some())
+            && (self.files.oldest < *idle_below || self.compaction.must_replace(self.files.oldest))
     }
 
     /// Adds copies to the frame that is about to be written, and updates which segments are needed once it is on the
@@ -240,7 +268,11 @@ impl Writer {
         }
         let limit = oldest + 1;
         let replicas: Vec<_> = self.catalog.lock().holders(limit).map(|one| (one.group, one.replica)).collect();
-        if replicas.is_empty() || (self.is_too_long() && self.files.may_copy(self.live_bytes(limit))) {
+        if replicas.iter().any(|key| self.catalog.lock().is_unreadable(*key)) {
+            return Ok(());
+        }
+        let is_due = self.compaction.must_replace(oldest) || self.is_too_long();
+        if replicas.is_empty() || (is_due && self.files.may_copy(self.live_bytes(limit))) {
             self.copy_small_values(limit);
             let file = SegmentFile::open(&self.files.dir, oldest)?;
             if !replicas.is_empty() {
@@ -307,14 +339,17 @@ impl Writer {
         }
     }
 
-    /// Writes some successive runs of a replica again, as one record. Returns false if it has none left in the segment.
+    /// Writes some successive runs of a replica again, as one record. Returns false if no more can be copied from the segment.
     fn copy_runs(&mut self, from: &SegmentFile, key: ReplicaKey, budget: &mut Budget) -> io::Result<bool> {
         let runs = match self.catalog.lock().replicas.get(&key) {
             Some(replica) => budget.take(replica.successive_runs_in(from.segment)),
             None => Vec::new(),
         };
         let Some(first) = runs.first().map(|run| run.indexes.start) else { return Ok(false) };
-        let entries = from.entries(key, &runs)?;
+        let entries = match from.entries(key, &runs) {
+            Err(error) if self.catalog.lock().bears(key, &runs, &error) => return Ok(false),
+            entries => entries?,
+        };
         self.put_append(key, first, entries.iter().map(|entry| [&**entry, &[]]));
         Ok(true)
     }

@@ -193,8 +193,7 @@ impl Writer {
                     report(key, result, done);
                 }
                 FollowUp::Read { key, indexes, bytes_max, done } => {
-                    let entries = self.read_one_record(key, indexes, bytes_max);
-                    done(entries.map_err(|error| self.fatal(&error)));
+                    done(self.read_one_record(key, indexes, bytes_max));
                 }
                 FollowUp::ReadFailed(error, done) => done(Err(self.fatal(&error))),
                 FollowUp::Recover(to) => {
@@ -213,11 +212,14 @@ impl Writer {
     }
 
     /// Reads for a caller whose entries were not in a file yet. Writes wait meanwhile, so the caller reads the rest itself.
-    fn read_one_record(&self, key: ReplicaKey, indexes: Range<u64>, bytes_max: usize) -> io::Result<Vec<Bytes>> {
-        self.check_failed()?;
+    fn read_one_record(&mut self, key: ReplicaKey, indexes: Range<u64>, bytes_max: usize) -> io::Result<Vec<Bytes>> {
+        self.check_failed().map_err(|error| self.fatal(&error))?;
         let mut read = self.catalog.lock().read(key, indexes, bytes_max);
         read.runs.truncate(1);
-        read.entries(&self.files.dir)
+        match read.entries(&self.files.dir) {
+            Err(error) if !self.catalog.lock().bears(key, &read.runs, &error) => Err(self.fatal(&error)),
+            entries => entries,
+        }
     }
 
     fn probe(&mut self) {
@@ -246,6 +248,7 @@ impl Writer {
             Job::ReadFailed { error, done } => (FollowUp::ReadFailed(error, done), false),
             Job::Recover(to) => (FollowUp::Recover(to), false),
             Job::Probe => (FollowUp::Record(ReplicaKey::default(), Ok(()), None), false),
+            Job::Repair => (FollowUp::Record(ReplicaKey::default(), Ok(()), None), self.begin_repair()),
             Job::Scarce(is_scarce) => {
                 self.files.is_scarce = is_scarce;
                 if is_scarce {
@@ -305,6 +308,7 @@ impl Writer {
         let mut catalog = self.catalog.lock();
         catalog.written = self.files.next_location();
         catalog.file_bytes = file_bytes;
+        catalog.oldest = self.files.oldest;
     }
 
     /// An error if an earlier write has failed.
@@ -345,8 +349,8 @@ impl Writer {
     /// Removes old segments that the last frame has declared unneeded, and begins a new segment if the current one is
     /// full.
     fn clean_up(&mut self) -> io::Result<()> {
-        self.files.recycle()?;
-        if self.files.len() >= self.segment_bytes {
+        self.recycle()?;
+        if self.files.len() >= self.segment_bytes || self.compaction.must_replace(self.files.last()) {
             self.begin_segment()?;
         }
         self.end_segment_early()?;

@@ -1,0 +1,37 @@
+//! Stored bytes that have changed: how errors tell of them, and what a running log knows of its own.
+
+use meridian_base::key::{PartitionId, ReplicaId};
+use rustix::io::Errno;
+use std::{collections::BTreeMap, io};
+
+/// Whether a read has failed because of the stored bytes, and not for a passing cause such as a lack of file descriptors.
+#[must_use]
+pub fn is_damage(error: &io::Error) -> bool {
+    error.kind() == io::ErrorKind::InvalidData || matches!(Errno::from_io_error(error), Some(Errno::IO | Errno::BADMSG))
+}
+
+/// The error of a read, with its place. [`is_damage`] gives the same result for it.
+pub(crate) fn read_error(place: impl std::fmt::Display, error: &io::Error) -> io::Error {
+    let kind = if is_damage(error) { io::ErrorKind::InvalidData } else { error.kind() };
+    io::Error::new(kind, format!("{place}: {error}"))
+}
+
+/// Damage in the log of a running node. The node could not start again with it.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct LogDamage {
+    /// The file and the offset, for people.
+    pub what: String,
+    /// The replicas whose entries are hit, each with the index at which a read has failed. The damage stays until they purge
+    /// these entries.
+    pub unreadable: BTreeMap<(PartitionId, ReplicaId), u64>,
+}
+
+/// How far a scrub has read the log. The default is its beginning.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct LogCursor {
+    pub(crate) segment: u64,
+    /// Offset and number of the next frame. `None` at the head of the segment.
+    pub(crate) frame: Option<(u64, u64)>,
+    /// Segment and offset at which the log ended when the scrub began.
+    pub(crate) end: Option<(u64, u64)>,
+}

@@ -1,0 +1,114 @@
+//! What a node does with a replica whose files or rows are damaged. None of it wakes a sleeping group.
+
+use super::Group;
+use crate::{
+    Machine,
+    replica::{purge::SNAPSHOT_DEADLINE, running::RunningReplica},
+    types::codec,
+};
+use meridian_base::key::{PartitionId, Replica};
+use meridian_log::{Record, snapshots::CHUNK_BYTES};
+use std::{
+    io,
+    sync::{Arc, atomic::Ordering},
+};
+use tokio::time::Instant;
+
+/// Bytes of a snapshot that one step of a scrub reads.
+const STEP_BYTES: u64 = 1 << 20;
+
+/// A replica of a partition or of the placement driver, without access to its state.
+#[derive(Clone)]
+pub struct AnyGroup(Arc<RunningReplica>);
+
+impl<M: Machine> Group<M> {
+    /// Whether [`AnyGroup::stop`] was called. Not even a weak read may use the state then.
+    #[must_use]
+    pub fn has_wrong_state(&self) -> bool {
+        self.0.running.has_wrong_state.load(Ordering::Acquire)
+    }
+
+    /// This replica, without the type of its machine.
+    #[must_use]
+    pub fn any(&self) -> AnyGroup {
+        AnyGroup(Arc::clone(&self.0.running))
+    }
+}
+
+impl AnyGroup {
+    /// Id of the group.
+    #[must_use]
+    pub fn id(&self) -> PartitionId {
+        self.0.group
+    }
+
+    /// Id and node of this replica.
+    #[must_use]
+    pub fn replica(&self) -> Replica {
+        self.0.me
+    }
+
+    /// See [`Group::is_stopping`].
+    #[must_use]
+    pub fn is_stopping(&self) -> bool {
+        self.0.is_stopping()
+    }
+
+    /// Begins to shut down a replica whose state is wrong.
+    pub fn stop(&self) {
+        self.0.has_wrong_state.store(true, Ordering::Release);
+        drop(self.0.begin_shutdown());
+    }
+
+    /// Waits until all records of a replica that was shut down are durable.
+    ///
+    /// # Errors
+    /// When the log has failed.
+    pub async fn until_stored(&self) -> io::Result<()> {
+        let Some(committed) = self.0.log.committed() else { return Ok(()) };
+        let unchanged = Record::Committed(codec::encode_log_id(&committed));
+        self.0.hub.storage.write_durable(self.id(), self.0.me.id, unchanged).await
+    }
+
+    /// Reads about a megabyte of the stored snapshot from the disk, and verifies it. Advances `offset`, and returns whether more
+    /// follows. Each step opens the file anew, so that a slow scrub keeps no replaced snapshot on the disk. Blocks.
+    ///
+    /// # Errors
+    /// When the file cannot be read. Damage is also listed in [`RaftHub::damaged_snapshots`](crate::RaftHub::damaged_snapshots).
+    pub fn scrub_snapshot(&self, offset: &mut u64) -> io::Result<bool> {
+        let mut read = || {
+            let Some(snapshot) = self.0.hub.storage.snapshots.latest_on_disk(self.id(), self.0.me.id)? else {
+                return Ok(false);
+            };
+            let end = snapshot.len.min(*offset + STEP_BYTES);
+            while *offset < end {
+                *offset += snapshot.read(*offset, CHUNK_BYTES)?.len() as u64;
+            }
+            Ok(*offset < snapshot.len)
+        };
+        read().inspect_err(|error| self.0.snapshots.note_unreadable(error))
+    }
+
+    /// Tries once to write the snapshot again from memory.
+    pub async fn replace_snapshot(&self) {
+        let _index = self.0.take_snapshot(Instant::now() + SNAPSHOT_DEADLINE).await;
+    }
+
+    /// Tries once to replace the damaged entries from `first` on by a snapshot, also if other members lack them.
+    pub async fn replace_entries(&self, first: u64) {
+        let applied = self.0.cell.applied_index().applied();
+        if applied < first {
+            return;
+        }
+        if self.0.purged_and_snapshot().1 < applied {
+            self.replace_snapshot().await;
+        }
+        self.0.purge_to(self.0.purged_and_snapshot().1).await;
+    }
+}
+
+impl std::fmt::Debug for AnyGroup {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "AnyGroup({} {})", self.id(), self.0.me.id)
+    }
+}
