@@ -3015,6 +3015,15 @@ pub struct ClusterStatusReply {
     /// As in `DiagnoseReply`.
     #[prost(message, repeated, tag = "44")]
     pub findings: ::prost::alloc::vec::Vec<Finding>,
+    /// All nodes have checked all their data within this many milliseconds. Not set if one has not told of a whole check.
+    #[prost(uint64, optional, tag = "45")]
+    pub check_age_ms: ::core::option::Option<u64>,
+    /// How often nodes have repaired damage since their starts.
+    #[prost(uint64, tag = "46")]
+    pub repairs: u64,
+    /// The latest repair of each node that has made one within a day, for people.
+    #[prost(string, repeated, tag = "47")]
+    pub last_repairs: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// Lets the cluster accept only encrypted connections.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -4285,6 +4294,64 @@ pub struct ReportRestoreReply {
     #[prost(bool, tag = "1")]
     pub changed: bool,
 }
+/// Begins a check of all data, or asks how far it has come.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct VerifyClusterRequest {
+    /// A random number other than 0. Requests with the same number belong to one check.
+    #[prost(uint64, tag = "1")]
+    pub run: u64,
+    /// Also repairs on nodes whose setting `verify.repair` is off, and replaces differing replicas of releases before 0.6.
+    #[prost(bool, tag = "2")]
+    pub repair: bool,
+}
+/// The state of a check.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct VerifyClusterReply {
+    /// One for each node of the cluster.
+    #[prost(message, repeated, tag = "1")]
+    pub nodes: ::prost::alloc::vec::Vec<VerifiedNode>,
+}
+/// How far one node has come with a check, and what it has found.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct VerifiedNode {
+    /// Its id.
+    #[prost(uint64, tag = "1")]
+    pub node: u64,
+    /// Whether its checks have ended. Repairs may go on.
+    #[prost(bool, tag = "2")]
+    pub is_done: bool,
+    /// The bytes of files and rows that it has checked.
+    #[prost(uint64, tag = "3")]
+    pub done_bytes: u64,
+    /// About how many it has.
+    #[prost(uint64, tag = "4")]
+    pub due_bytes: u64,
+    /// The replicas that it has compared with the others.
+    #[prost(uint64, tag = "5")]
+    pub replicas: u64,
+    /// The damage that it has, or has had during the check: at most 100 cases.
+    #[prost(message, repeated, tag = "6")]
+    pub damage: ::prost::alloc::vec::Vec<Damage>,
+    /// What it has left out and why, for people.
+    #[prost(string, repeated, tag = "7")]
+    pub unchecked: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Whether it may repair damage now.
+    #[prost(bool, tag = "8")]
+    pub may_repair: bool,
+}
+/// One case of damage.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Damage {
+    /// `log`, `snapshot`, `file` or `replica`. Later releases may add others.
+    #[prost(string, tag = "1")]
+    pub kind: ::prost::alloc::string::String,
+    /// The file and the offset, or the partition and the cause, for people.
+    #[prost(string, tag = "2")]
+    pub what: ::prost::alloc::string::String,
+    /// Whether it is over.
+    #[prost(bool, tag = "3")]
+    pub is_repaired: bool,
+}
 /// What a grant allows. Each right includes those before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
@@ -5261,6 +5328,32 @@ pub mod admin_client {
                 .insert(GrpcMethod::new("meridian.v1.Admin", "ImportEtcd"));
             self.inner.unary(req, path, codec).await
         }
+        /// Has all nodes check their files and rows now, and compare their replicas. Returns at once with the progress: repeat the
+        /// same request, at any node, until all are done. Needs the right admin on everything.
+        pub async fn verify_cluster(
+            &mut self,
+            request: impl tonic::IntoRequest<super::VerifyClusterRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::VerifyClusterReply>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/meridian.v1.Admin/VerifyCluster",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("meridian.v1.Admin", "VerifyCluster"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -5535,6 +5628,15 @@ pub mod admin_server {
             &self,
             request: tonic::Request<super::ImportEtcdRequest>,
         ) -> std::result::Result<tonic::Response<super::ImportEtcdReply>, tonic::Status>;
+        /// Has all nodes check their files and rows now, and compare their replicas. Returns at once with the progress: repeat the
+        /// same request, at any node, until all are done. Needs the right admin on everything.
+        async fn verify_cluster(
+            &self,
+            request: tonic::Request<super::VerifyClusterRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::VerifyClusterReply>,
+            tonic::Status,
+        >;
     }
     /// Operates the cluster. Every node answers every request.
     ///
@@ -7103,6 +7205,51 @@ pub mod admin_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ImportEtcdSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/meridian.v1.Admin/VerifyCluster" => {
+                    #[allow(non_camel_case_types)]
+                    struct VerifyClusterSvc<T: Admin>(pub Arc<T>);
+                    impl<
+                        T: Admin,
+                    > tonic::server::UnaryService<super::VerifyClusterRequest>
+                    for VerifyClusterSvc<T> {
+                        type Response = super::VerifyClusterReply;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::VerifyClusterRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Admin>::verify_cluster(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = VerifyClusterSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -300,6 +300,8 @@ bugs! {
 
     /// A member starts although a part of its files is missing, foreign or old.
     MissingPartIgnored = "missing-part-ignored", "release 0.5", "starts without a part, register (lost write)";
+    /// A damaged replica is emptied and keeps its id, so it votes without the entries that it has acknowledged.
+    RepairedReplicaVotesEarly = "repaired-replica-votes-early", "Protocol-Aware Recovery (FAST 2018)", "register (lost write)";
     /// A leader counts the promises of its followers by the length of its own lease.
     LeaseOfOwnLength = "lease-of-own-length", "release 0.5", "register (stale read)";
     /// A change of the map returns before the other nodes have it.

@@ -25,8 +25,10 @@ pub const UNAVAILABLE: u8 = 5;
 pub const OUTCOME_UNKNOWN: u8 = 6;
 /// A drill could not find out whether the cluster keeps its promises.
 pub const INCONCLUSIVE: u8 = 7;
-/// A command about backups did all that was possible, and has named the rest.
+/// A command about backups, or a check of the cluster, did all that was possible, and has named the rest.
 pub const PARTIAL: u8 = 8;
+/// A check of the cluster has found damage, which may be repaired by now.
+pub const DAMAGE: u8 = 9;
 
 /// Why a command did not do what was asked.
 #[derive(Debug)]
@@ -41,8 +43,10 @@ pub enum Failure {
     ConditionNotMet(String),
     /// A drill ended without a verdict.
     Inconclusive(String),
-    /// A command about backups left something out. The text names it.
+    /// A command about backups, or a check, left something out. The text names it.
     Partial(String),
+    /// A check has found damage.
+    Damage(String),
     /// The reader of standard output has ended, as `head` does. This is no error, and nothing is printed.
     OutputClosed,
     /// The command that `meridian lock` or `meridian lease run` has run ended with this exit code. Nothing is printed.
@@ -62,6 +66,7 @@ impl Failure {
             Self::ConditionNotMet(_) => CONDITION_NOT_MET,
             Self::Inconclusive(_) => INCONCLUSIVE,
             Self::Partial(_) => PARTIAL,
+            Self::Damage(_) => DAMAGE,
             Self::OutputClosed => OK,
             Self::Command(code) => *code,
             Self::Other(_) => ERROR,
@@ -169,7 +174,8 @@ impl fmt::Display for Failure {
             | Self::NotFound(message)
             | Self::ConditionNotMet(message)
             | Self::Inconclusive(message)
-            | Self::Partial(message) => f.write_str(message),
+            | Self::Partial(message)
+            | Self::Damage(message) => f.write_str(message),
             Self::OutputClosed => Ok(()),
             Self::Command(code) => write!(f, "the command ended with exit code {code}"),
             Self::Other(error) => write!(f, "error: {error:#}"),

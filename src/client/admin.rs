@@ -257,6 +257,15 @@ impl Admin {
         self.call(Unary::new("Admin/Diagnose", &v1::DiagnoseRequest { if_lost: if_lost.to_vec() })).await
     }
 
+    /// Has all nodes check their data now, and returns at once with the progress. Repeat the call with the same random `run` until
+    /// all nodes are done. With `repair`, also nodes that are set to only report damage repair it.
+    ///
+    /// # Errors
+    /// `INVALID_FIELD` if `run` is 0; `VERSION_MISMATCH` from a node before release 0.6.
+    pub async fn verify_cluster(&self, run: u64, repair: bool) -> Result<v1::VerifyClusterReply, Error> {
+        self.call(Unary::new("Admin/VerifyCluster", &v1::VerifyClusterRequest { run, repair })).await
+    }
+
     /// Drops a keyspace with all its rows. Returns false if there was none. [`Self::restore_keyspace`] can undo this for a
     /// day.
     ///

@@ -62,7 +62,7 @@ pub use setting::{Setting, SettingValue, Unit, VARIABLE_PREFIX, list};
 
 /// Every setting, in the order of the documents.
 pub fn settings() -> impl Iterator<Item = &'static Setting> {
-    [NODE, LIMITS, BUDGETS, RAFT].into_iter().flatten()
+    [NODE, LIMITS, BUDGETS, RAFT, VERIFY].into_iter().flatten()
 }
 
 /// Settings that only `meridian drill` uses. The help text and the example file leave them out.
@@ -79,6 +79,8 @@ define_settings! {
         budgets: BudgetSettings,
         /// How the replicas of a partition work together.
         raft: RaftSettings,
+        /// How the node checks and repairs its data.
+        verify: VerifySettings,
     }
     const NODE = {
         /// Directory for the identity, the log and the snapshots of this node. Only one process can use it at a time.
@@ -297,6 +299,26 @@ define_settings! {
         // Longer than a deployment takes to restart a program.
         #[setting("watch.window_ms", allowed = bounds::WATCH_WINDOW_MS_MIN..=u64::MAX)]
         watch_window_ms: u64 = Budgets::default().watch_window_ms,
+    }
+}
+
+define_settings! {
+    /// How a node checks and repairs its data.
+    #[derive(Clone, Copy, PartialEq, Eq, Debug)]
+    pub struct VerifySettings in |config| &mut config.verify;
+    const VERIFY = {
+        /// Whether damage is repaired, or only reported.
+        #[setting("verify.repair")]
+        repair: bool = true,
+
+        /// Least time between two checks for damage.
+        #[setting("verify.every_ms", allowed = 1_000..=86_400_000)]
+        every_ms: u64 = 60_000,
+
+        /// Rate at which files and rows are checked.
+        // 360 GB a day.
+        #[setting("verify.bytes_per_s", allowed = 65_536..=u64::MAX)]
+        bytes_per_s: u64 = 4 << 20,
     }
 }
 

@@ -168,14 +168,12 @@ async fn follow(node: &Arc<Node>, map: &Arc<Map>) -> bool {
     }
     let mut settled = children::open_new(node, map).await;
     for (partition, replica) in &wanted_replicas(node, map) {
-        if let Err(error) = run_replica(node, map, partition, *replica).await {
-            tracing::error!(partition = %partition.id, %replica.id, %error, "the replica could not be opened");
-            settled = false;
-        }
+        settled &= try_replica(node, map, partition, *replica).await;
     }
     // The list is made again, because a recovery in the loop above opens the new children of all partitions.
     let wanted = wanted_replicas(node, map).iter().map(|(partition, _)| partition.id).collect();
     destroy_unwanted(node, &wanted, map.version()).await;
+    leftovers::destroy_damaged(node, map).await;
     leftovers::destroy_gone(&node.replicas, map).await;
     settled
 }
@@ -206,6 +204,29 @@ fn can_follow(node: &Node, map: &Map) -> bool {
             || map.version() < here.known_from
             || if is_source { group.is_durable() } else { group.read(|machine, _| machine.may_freeze()) }
     })
+}
+
+/// Runs a replica unless it is stopped for damage, and keeps the list of stopped replicas. False if that must be tried again soon.
+async fn try_replica(node: &Arc<Node>, map: &Map, partition: &placement::Partition, replica: Replica) -> bool {
+    let key = (partition.id, replica.id);
+    let here = || node.replicas.any(partition.id).filter(|group| group.replica() == replica);
+    let was_here = here().is_some();
+    if !was_here && !node.damage.stopped.may_open(key, node.damage.may_repair()) {
+        return true;
+    }
+    let Err(error) = run_replica(node, map, partition, replica).await else {
+        node.damage.stopped.end_if(key, || here().is_some_and(|group| !group.is_stopping()));
+        return true;
+    };
+    tracing::error!(partition = %partition.id, %replica.id, %error, "the replica does not run");
+    if !was_here && here().is_none() {
+        node.damage.stopped.note_failure(
+            key,
+            map.version(),
+            &format!("{} cannot be opened: {}", partition.id, error.message),
+        );
+    }
+    false
 }
 
 /// Makes sure that a replica runs here.
@@ -273,12 +294,12 @@ async fn needs_parent(replicas: &Replicas, id: PartitionId, replica: Replica) ->
     Ok(lacks_snapshot)
 }
 
-/// Prepares a replica that has stopped by itself, because of a failed snapshot or a defect, to be opened again. Always
+/// Prepares a replica that has stopped, because of a failed snapshot, damage or a defect, to be opened again. Always
 /// returns an error, so that this happens after a pause.
 async fn reopen_later<M: Machine>(replicas: &Replicas, group: &Group<M>) -> Result<(), Error> {
     let stopped = replicas.shut_down(group).await;
     stopped.map_err(|error| Error::new(Reason::Corrupt, raft::OpenError::Log(error).to_string()))?;
-    Err(Error::new(Reason::Internal, "it has stopped by itself and is opened again"))
+    Err(Error::new(Reason::Internal, "it has stopped"))
 }
 
 /// If the map asks this replica to initialize a new partition, gives the group its first members.

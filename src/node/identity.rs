@@ -7,6 +7,7 @@
 //! | `start.json` | number and id of the node's latest start ([`Start`]) |
 //! | `starts-seen.json` | the latest start of every other node, as far as this one knows |
 //! | `map.bin` | the latest map |
+//! | `sums.json` | checksums of the identity, the map and the starts of other nodes |
 //! | `owner.json`, also in `log/` and `snapshots/` | ties these three parts together ([`owner`], [`parts`]) |
 //! | `log/`, `snapshots/`, `RESERVE*` | see [`meridian_log`] |
 //!
@@ -19,21 +20,33 @@
 
 pub mod owner;
 pub mod parts;
+pub mod small_files;
+mod sums;
 
+use bytes::Bytes;
 use meridian_base::key::NodeId;
-use meridian_log::{inventory::Inventory, reserve::Reserve, segments::LogEnd};
+use meridian_log::{
+    aside,
+    inventory::Inventory,
+    reserve::{RESERVE_FILE, Reserve},
+    segments::LogEnd,
+};
 use meridian_transport::starts::Start;
 use owner::{OWNER_FILE, Owner, Owners, Part};
+use parking_lot::Mutex;
 use parts::BadPart;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use small_files::SmallFiles;
 use std::{
     collections::BTreeMap,
+    ffi::OsString,
     fs::{self, File},
     io,
     os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _},
     path::{Path, PathBuf},
     sync::Arc,
 };
+use sums::{SUMS_FILE, Sums};
 
 /// Version of `identity.json`.
 const FORMAT: u32 = 1;
@@ -61,11 +74,8 @@ pub enum DataDirError {
         /// Cause.
         source: io::Error,
     },
-    /// The identity file is damaged.
-    #[error(
-        "{path} is damaged ({cause}); keep this directory, because it may have the only copy of some rows. If the other nodes \
-         have all rows, replace this node: see docs/operate/replace-a-node.md"
-    )]
+    /// A small file is damaged.
+    #[error("{path} is damaged ({cause})")]
     Damaged {
         /// File.
         path: PathBuf,
@@ -142,6 +152,9 @@ pub struct DataDir {
     path: PathBuf,
     folders: [Folder; 3],
     inventory: Arc<Inventory>,
+    small_files: Arc<SmallFiles>,
+    /// Locked while one of its files is replaced.
+    sums: Mutex<Sums>,
     _lock: File,
 }
 
@@ -156,7 +169,13 @@ impl DataDir {
         let lock_path = path.join(LOCK_FILE);
         let lock =
             File::options().create(true).write(true).truncate(false).open(&lock_path).map_err(io_at(&lock_path))?;
-        Self::lock(path, lock)
+        let data = Self::lock(path, lock)?;
+        if let Ok(Some(start)) = data.read_json::<Start>(START_FILE)
+            && let Ok(Some(bytes)) = data.read(Part::Root, SUMS_FILE)
+        {
+            *data.sums.lock() = Sums::decode(&bytes, start.process);
+        }
+        Ok(data)
     }
 
     /// Locks a directory that must exist. Changes nothing in it, so it may be on a disk that can only be read.
@@ -182,7 +201,14 @@ impl DataDir {
                 for file in NEEDED_FILES.map(|name| path.join(name)).iter().filter(|file| file.exists()) {
                     inventory.add(file, 1);
                 }
-                Ok(Self { path: path.to_owned(), folders: [top, log, snapshots], inventory, _lock: lock })
+                Ok(Self {
+                    path: path.to_owned(),
+                    folders: [top, log, snapshots],
+                    inventory,
+                    small_files: Arc::default(),
+                    sums: Mutex::default(),
+                    _lock: lock,
+                })
             }
             Err(fs::TryLockError::WouldBlock) => Err(DataDirError::InUse(path.to_owned())),
             Err(fs::TryLockError::Error(source)) => Err(DataDirError::Io { path: path.join(LOCK_FILE), source }),
@@ -207,6 +233,12 @@ impl DataDir {
         &self.inventory
     }
 
+    /// The small files that this process has read or written.
+    #[must_use]
+    pub const fn small_files(&self) -> &Arc<SmallFiles> {
+        &self.small_files
+    }
+
     /// The path of a file or folder in the directory.
     #[must_use]
     pub fn join(&self, name: &str) -> PathBuf {
@@ -219,7 +251,8 @@ impl DataDir {
     /// When it cannot be read or is damaged.
     pub fn identity(&self) -> Result<Option<Identity>, DataDirError> {
         let path = self.join(IDENTITY_FILE);
-        let Some(bytes) = read_if_exists(&path)? else { return Ok(None) };
+        self.check_sum(IDENTITY_FILE)?;
+        let Some(bytes) = self.read(Part::Root, IDENTITY_FILE)? else { return Ok(None) };
         let identity: Identity = serde_json::from_slice(&bytes)
             .map_err(|error| DataDirError::Damaged { path: path.clone(), cause: error.to_string() })?;
         if identity.format != FORMAT {
@@ -240,9 +273,10 @@ impl DataDir {
     /// The map that was saved last, if there is one.
     ///
     /// # Errors
-    /// IO errors with the path.
+    /// When it cannot be read, or its checksum is wrong.
     pub fn map(&self) -> Result<Option<Vec<u8>>, DataDirError> {
-        read_if_exists(&self.join(MAP_FILE))
+        self.check_sum(MAP_FILE)?;
+        Ok(self.read(Part::Root, MAP_FILE)?.map(Vec::from))
     }
 
     /// Saves the map. It is durable when this returns.
@@ -258,6 +292,7 @@ impl DataDir {
     /// # Errors
     /// When the file cannot be read or is damaged.
     pub fn next_start(&self, process: u64) -> Result<Start, DataDirError> {
+        self.check_sum(START_FILE)?;
         Ok(self.read_json::<Start>(START_FILE)?.unwrap_or_default().next(process))
     }
 
@@ -266,6 +301,15 @@ impl DataDir {
     /// # Errors
     /// IO errors with the path.
     pub fn save_start(&self, start: &Start) -> Result<(), DataDirError> {
+        let mut sums = self.sums.lock();
+        sums.process = Some(start.process);
+        for name in [MAP_FILE, SEEN_FILE] {
+            // A damaged file keeps its sum until it is replaced.
+            if let Some(bytes) = self.read(Part::Root, name)?.filter(|bytes| !sums.is_damaged(name, bytes)) {
+                sums.set(name, &bytes);
+            }
+        }
+        drop(sums);
         self.replace(START_FILE, &serde_json::to_vec_pretty(start).expect("a start is plain data"))
     }
 
@@ -275,8 +319,8 @@ impl DataDir {
     /// When one cannot be read or is damaged.
     pub fn owners(&self) -> Result<Owners, DataDirError> {
         let mut owners = Owners::default();
-        for (owner, folder) in owners.0.iter_mut().zip(&self.folders).filter(|(_, folder)| folder.path.is_dir()) {
-            *owner = read_json_at(folder.path.join(OWNER_FILE))?;
+        for part in Part::ALL.into_iter().filter(|part| self.folders[*part as usize].path.is_dir()) {
+            owners.0[part as usize] = self.read_json_in(part, OWNER_FILE)?;
         }
         Ok(owners)
     }
@@ -306,7 +350,7 @@ impl DataDir {
         let folder = &self.folders[part as usize];
         let path = folder.path.join(OWNER_FILE);
         let bytes = serde_json::to_vec_pretty(owner).expect("an owner is plain data");
-        folder.reserve.replace_file(&path, &bytes).map_err(io_at(&path))
+        self.small_files.replace(&path, &folder.reserve, &bytes).map_err(io_at(&path))
     }
 
     /// The starts of other nodes that [`Self::save_starts_seen`] saved.
@@ -314,6 +358,10 @@ impl DataDir {
     /// # Errors
     /// When the file cannot be read or is damaged.
     pub fn starts_seen(&self) -> Result<BTreeMap<NodeId, Start>, DataDirError> {
+        if let Err(error @ DataDirError::Damaged { .. }) = self.check_sum(SEEN_FILE) {
+            tracing::error!(%error, "the starts of the other nodes are learned anew");
+            return Ok(BTreeMap::new());
+        }
         Ok(self.read_json(SEEN_FILE)?.unwrap_or_default())
     }
 
@@ -325,14 +373,64 @@ impl DataDir {
         self.replace(SEEN_FILE, &serde_json::to_vec(seen).expect("starts are plain data"))
     }
 
+    /// Moves the files of a stopped node [aside], so that a new node can start in the directory. The identity goes last.
+    ///
+    /// # Errors
+    /// IO errors with the path. The call can be repeated.
+    pub fn move_aside(self, now_ms: u64) -> Result<(), DataDirError> {
+        let [top, log, snapshots] = &self.folders;
+        for folder in [&log.path, &snapshots.path].into_iter().filter(|folder| folder.is_dir()) {
+            let listed = fs::read_dir(folder).and_then(|files| files.map(|file| Ok(file?.file_name())).collect());
+            let mut names: Vec<OsString> = listed.map_err(io_at(folder))?;
+            names.retain(|name| !name.to_string_lossy().starts_with(RESERVE_FILE));
+            move_to_case(folder, &names, now_ms).map_err(io_at(folder))?;
+        }
+        let names = [SUMS_FILE, MAP_FILE, OWNER_FILE, SEEN_FILE, START_FILE, IDENTITY_FILE].map(OsString::from);
+        move_to_case(&top.path, &names, now_ms).map_err(io_at(&top.path))
+    }
+
+    fn read(&self, part: Part, name: &str) -> Result<Option<Bytes>, DataDirError> {
+        let folder = &self.folders[part as usize];
+        let path = folder.path.join(name);
+        self.small_files.read(&path, &folder.reserve).map_err(io_at(&path))
+    }
+
+    fn check_sum(&self, name: &str) -> Result<(), DataDirError> {
+        let sums = self.sums.lock();
+        if self.read(Part::Root, name)?.is_some_and(|bytes| sums.is_damaged(name, &bytes)) {
+            return Err(DataDirError::Damaged {
+                path: self.join(name),
+                cause: format!("{SUMS_FILE} has another checksum"),
+            });
+        }
+        Ok(())
+    }
+
+    fn read_json_in<T: DeserializeOwned>(&self, part: Part, name: &str) -> Result<Option<T>, DataDirError> {
+        let Some(bytes) = self.read(part, name)? else { return Ok(None) };
+        let path = self.folders[part as usize].path.join(name);
+        serde_json::from_slice(&bytes)
+            .map(Some)
+            .map_err(|error| DataDirError::Damaged { path, cause: error.to_string() })
+    }
+
     fn read_json<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>, DataDirError> {
-        read_json_at(self.join(name))
+        self.read_json_in(Part::Root, name)
     }
 
     fn replace(&self, name: &str, bytes: &[u8]) -> Result<(), DataDirError> {
         let path = self.join(name);
         let [top, ..] = &self.folders;
-        top.reserve.replace_file(&path, bytes).map_err(io_at(&path))?;
+        let sums_path = self.join(SUMS_FILE);
+        let mut sums = self.sums.lock();
+        self.small_files.remove(&sums_path, &top.reserve).map_err(io_at(&sums_path))?;
+        sums.forget(name);
+        self.small_files.replace(&path, &top.reserve, bytes).map_err(io_at(&path))?;
+        sums.set(name, bytes);
+        if sums.process.is_some() {
+            // This fails on a full disk. The next start then takes the files as they are.
+            let _unchecked = self.small_files.replace_unsynced(&sums_path, &top.reserve, &sums.encode());
+        }
         if NEEDED_FILES.contains(&name) {
             self.inventory.add(&path, 1);
         }
@@ -369,17 +467,12 @@ fn create_private(path: &Path) -> io::Result<()> {
     new.iter().filter_map(|path| path.parent()).try_for_each(sync)
 }
 
-fn read_json_at<T: DeserializeOwned>(path: PathBuf) -> Result<Option<T>, DataDirError> {
-    let Some(bytes) = read_if_exists(&path)? else { return Ok(None) };
-    serde_json::from_slice(&bytes).map(Some).map_err(|error| DataDirError::Damaged { path, cause: error.to_string() })
-}
-
-fn read_if_exists(path: &Path) -> Result<Option<Vec<u8>>, DataDirError> {
-    match fs::read(path) {
-        Ok(bytes) => Ok(Some(bytes)),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(io_at(path)(error)),
+fn move_to_case(folder: &Path, names: &[OsString], now_ms: u64) -> io::Result<()> {
+    let case = aside::new_case(folder, now_ms, "node")?;
+    for name in names.iter().filter(|name| folder.join(name).is_file()) {
+        fs::rename(folder.join(name), case.join(name))?;
     }
+    File::open(folder)?.sync_all()
 }
 
 fn io_at(path: &Path) -> impl Fn(io::Error) -> DataDirError + '_ {
@@ -438,6 +531,24 @@ mod tests {
         assert_eq!(held.starts_seen().unwrap(), BTreeMap::new());
         held.save_starts_seen(&seen).unwrap();
         assert_eq!(held.starts_seen().unwrap(), seen);
+    }
+
+    #[test]
+    fn a_changed_map_is_damage_unless_another_release_has_run_since() {
+        let dir = tempfile::tempdir().unwrap();
+        let start = |process| {
+            let data = DataDir::open(dir.path()).unwrap();
+            data.save_start(&data.next_start(process).unwrap()).unwrap();
+            data
+        };
+        start(1).save_map(b"map 1").unwrap();
+        assert_eq!(start(2).map().unwrap().unwrap(), b"map 1");
+        fs::write(dir.path().join(MAP_FILE), b"map 3").unwrap();
+        for process in [3, 4] {
+            assert!(matches!(start(process).map(), Err(DataDirError::Damaged { .. })));
+        }
+        fs::write(dir.path().join(START_FILE), serde_json::to_vec(&Start::default().next(5)).unwrap()).unwrap();
+        assert_eq!(start(6).map().unwrap().unwrap(), b"map 3");
     }
 
     #[test]

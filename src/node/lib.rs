@@ -33,6 +33,7 @@
 //! | Who removes rows whose time to live has ended? | each log entry; if none comes, `upkeep::expiry` writes one |
 //! | Who refuses requests when a node is overloaded or full? | `limits::admission` for writes, `limits::response_budget` for answers |
 //! | When is the disk full, and what gives way then? | `disk` |
+//! | Who finds damaged files and replicas that differ, and who repairs them? | `verify`, with its state in `damage` |
 //! | Who limits a keyspace or a user? | `limits::quotas` |
 //! | When are the rows of a dropped keyspace deleted? | `upkeep::dropped` |
 //! | How are the rows of a stopped node read, and how does a cluster continue from it? | [`stopped`] |
@@ -54,6 +55,7 @@ mod addresses;
 mod clock;
 pub mod config;
 mod cpu;
+mod damage;
 mod disk;
 pub mod driver_client;
 mod driver_leader;
@@ -84,7 +86,9 @@ pub mod stopped;
 mod testing;
 mod upgrade;
 mod upkeep;
+mod verify;
 
+pub use damage::{AskOlderNode, incidents::Incident};
 pub use disk::{DiskBudget, Measured, limit_disk};
 pub use follow_map::apply as apply_map;
 pub use health::{
@@ -121,6 +125,10 @@ pub use upkeep::expiry::write_empty_entry;
 pub use upkeep::load_reports::{decisions_since, query_driver};
 pub use upkeep::news::{tell_leases_ended, wait_for_quota_use};
 pub use upkeep::retention::{close as close_time, hold as hold_history};
+pub use verify::{
+    command::{Verified, verify_cluster},
+    rebuild::being_rebuilt,
+};
 
 use meridian_base::{
     error::{Error, Reason},
@@ -173,6 +181,7 @@ impl Node {
         if let Some(disk) = disk {
             env::spawn(disk::run(Weak::clone(&weak), disk));
         }
+        verify::start(&node);
         env::spawn(upkeep::heartbeat::run(weak));
         node
     }

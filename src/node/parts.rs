@@ -24,6 +24,7 @@ use super::{
     saved_map::{SaveMap, SavedMap},
     soft_state::{PlannerSettings, SoftState},
 };
+use crate::{config::VerifySettings, damage::Damage, identity::small_files::SmallFiles};
 use meridian_base::{
     error::Hint,
     feature::{ClusterLevel, Level},
@@ -101,6 +102,8 @@ pub struct Parts {
     pub disk: Option<Disk>,
     /// How it opens its replicas.
     pub start: Start,
+    /// How it checks its data.
+    pub verify: VerifySettings,
 }
 
 /// One node.
@@ -115,6 +118,7 @@ pub struct Node {
     pub(super) quotas: Quotas,
     pub(super) replicas: Arc<Replicas>,
     pub(super) loading: Loading,
+    pub(super) damage: Arc<Damage>,
     pub(super) saved_map: SavedMap,
     pub(super) drops: Arc<Drops>,
     /// Limits the whole maps that this node sends to nodes that lag.
@@ -148,14 +152,15 @@ pub struct Node {
     pub(super) stopping: AtomicBool,
     pub(super) time: Arc<NodeTime>,
     driver: Arc<DriverClient>,
-    inventory: Option<Arc<Inventory>>,
+    pub(super) disk: Option<Disk>,
 }
 
 impl Node {
     /// Puts the parts together. Starts only the proposer: see [`Node::start`].
     pub(super) fn assemble(parts: Parts) -> Self {
-        let Parts { clock, endpoint, raft, recovered, map, save_map, budgets, busy_cores, planner, scale, disk, start } =
-            parts;
+        let Parts {
+            clock, endpoint, raft, recovered, map, save_map, budgets, busy_cores, planner, scale, disk, ..
+        } = parts;
         let (follow_map, reconcile) = <(Arc<Notify>, Arc<Notify>)>::default();
         let liveness = Liveness::new(Arc::clone(&endpoint));
         let quotas = Quotas::default();
@@ -183,7 +188,8 @@ impl Node {
             conditions,
             quotas,
             replicas,
-            loading: Loading::new(start),
+            loading: Loading::new(parts.start),
+            damage: Arc::new(Damage { settings: parts.verify, ..Damage::default() }),
             saved_map,
             drops: Arc::default(),
             maps_passed_on: Semaphore::new(MAPS_PASSED_ON_MAX),
@@ -206,7 +212,7 @@ impl Node {
             stopping: AtomicBool::new(false),
             time,
             driver: Arc::new(driver),
-            inventory: disk.map(|disk| disk.inventory),
+            disk,
         }
     }
 
@@ -251,7 +257,7 @@ impl Node {
     /// Which file this node has lost, if any. It then behaves as if its disk hung, but keeps running.
     #[must_use]
     pub fn lost_files(&self) -> Option<&str> {
-        self.inventory.as_ref()?.loss()
+        self.disk.as_ref()?.inventory.loss()
     }
 
     /// Takes the report of another node that reads its log. `process` differs for each of its starts.
@@ -272,6 +278,13 @@ impl Node {
     #[must_use]
     pub fn is_opening(&self) -> bool {
         !self.loading.opening.lock().is_done()
+    }
+
+    /// How often this node has found damage since its start, counting the partitions whose replicas differ now.
+    #[must_use]
+    pub fn damage_found(&self) -> u64 {
+        let differing = self.damage.differences.lock().len() as u64;
+        differing + self.damage.incidents.lock().found()
     }
 
     /// What is full on this node.
@@ -327,10 +340,10 @@ impl Node {
         self.replicas.driver()
     }
 
-    /// The partition with this id, if this node has a replica of it.
+    /// The partition with this id, if this node has a replica of it whose rows are not known to be wrong.
     #[must_use]
     pub fn partition(&self, id: PartitionId) -> Option<Arc<Partition>> {
-        self.replicas.partition(id)
+        self.replicas.partition(id).filter(|here| !here.group().has_wrong_state())
     }
 
     /// Whether a partition goes on without its replica here, because the disk is full or hangs. Other replicas then answer
@@ -488,6 +501,8 @@ pub struct Disk {
     pub folders: [Folder; 3],
     /// The files that the node needs.
     pub inventory: Arc<Inventory>,
+    /// The content of those that are small.
+    pub small_files: Arc<SmallFiles>,
     /// The setting `disk.bytes_max`.
     pub bytes_max: Option<u64>,
     /// Lets a drill pretend that it is full.

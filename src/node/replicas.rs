@@ -12,7 +12,7 @@ use meridian_base::{
     key::{DRIVER, PartitionId, Replica, ReplicaId},
 };
 use meridian_log::Recovered;
-use meridian_raft::{Group, Machine, OpenError, RaftHub, Role, Status};
+use meridian_raft::{AnyGroup, Group, Machine, OpenError, RaftHub, Role, Status};
 use parking_lot::{Mutex, RwLock};
 use std::{collections::BTreeMap, io, sync::Arc};
 use tokio::sync::Notify;
@@ -88,6 +88,24 @@ impl Replicas {
         self.driver.read().clone()
     }
 
+    /// The replica of a group, which may be the placement driver.
+    pub(super) fn any(&self, id: PartitionId) -> Option<AnyGroup> {
+        if id == DRIVER {
+            return self.driver().map(|group| group.any());
+        }
+        self.partition(id).map(|partition| partition.group().any())
+    }
+
+    /// The lowest id from this one on that has a replica here. That of the placement driver always counts.
+    pub(super) fn first_from(&self, id: PartitionId) -> Option<PartitionId> {
+        if id == DRIVER { Some(id) } else { self.partitions.read().range(id..).next().map(|(id, _)| *id) }
+    }
+
+    /// Whether a replica is stored here, and neither runs nor is being opened or stopped.
+    pub(super) fn is_shut_down(&self, id: PartitionId, replica: ReplicaId) -> bool {
+        self.recovered.lock().contains_key(&(id, replica))
+    }
+
     /// The state of the replica of a group, which may be the placement driver.
     pub(super) fn status(&self, id: PartitionId) -> Option<Status> {
         if id == DRIVER {
@@ -157,6 +175,7 @@ impl Replicas {
     /// again.
     pub(super) async fn shut_down<M: Machine>(&self, group: &Group<M>) -> io::Result<()> {
         group.shutdown().await;
+        group.any().until_stored().await?;
         let replica = group.replica().id;
         let found = self.raft.recover(group.id(), replica)?;
         self.set_recovered(group.id(), replica, found);

@@ -96,6 +96,7 @@ pub(super) fn start_in(
             merge_after: Duration::from_secs(3_600),
         },
         disk: None,
+        verify: Default::default(),
         start: crate::Start { cores: 2, scanned_bytes: 0 },
     })
 }

@@ -94,7 +94,8 @@ pub struct Survivor {
 /// Chooses the replica to recover from: the one on `from` if given, else the one whose last entry has the latest
 /// term, and of several the highest index.
 ///
-/// `replies` are the answers to the survey, by node.
+/// `replies` are the answers to the survey, by node. The replicas on the `unsound` nodes are damaged
+/// or contradict each other, so they make no quorum.
 ///
 /// # Errors
 /// [`Refusal::RecoverImpossible`] if the partition may have a quorum, or if no replica is left to recover from.
@@ -102,6 +103,7 @@ pub fn choose_survivor(
     partition: &Partition,
     replies: &BTreeMap<NodeId, SurveyReply>,
     from: Option<NodeId>,
+    unsound: &[NodeId],
 ) -> Result<Survivor, Refusal> {
     let impossible = |why: String| Err(Refusal::RecoverImpossible { partition: partition.id, why });
     let why_not = obstacle(partition);
@@ -115,14 +117,19 @@ pub fn choose_survivor(
     let left: Vec<(Replica, SurveyedReplica)> = partition.replicas().filter_map(runs).collect();
     // A node that answers counts as a live member, even if its replica does not run: the replica may still be starting.
     let in_contact = |node: NodeId| silence_ms(replies, node).is_some_and(|silence| silence < SILENT_AFTER_MS);
-    let live: Vec<NodeId> =
-        partition.members.iter().map(|member| member.node).filter(|node| in_contact(*node)).collect();
+    let live: Vec<NodeId> = partition
+        .members
+        .iter()
+        .map(|member| member.node)
+        .filter(|node| in_contact(*node) && !unsound.contains(node))
+        .collect();
     let members = partition.members.len();
-    if live.len() > members / 2 || left.iter().any(|(_, held)| held.confirmed) {
+    if live.len() > members / 2 || left.iter().any(|(replica, held)| held.confirmed && !unsound.contains(&replica.node))
+    {
         return impossible(format!(
             "{} of its {} {} in contact ({}), so it has a quorum or will have one soon, and a recovery would \
              lose data without need; the cluster itself replaces the replicas of a node that stays away for `down_after_ms`, or \
-             at once after `meridian node decommission`; if a node runs but cannot open its replica, stop that node first",
+             at once after `meridian node decommission`",
             live.len(),
             counted(members, "member"),
             verb(live.len(), "is", "are"),

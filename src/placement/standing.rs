@@ -120,6 +120,8 @@ fn why_not_following(view: &View<'_>, partition: &Partition, member: NodeId) -> 
         Some(format!("the disk of {member} is full"))
     } else if view.able(partition).contains(&member) {
         None
+    } else if view.damaged(partition).contains(&member) {
+        Some(format!("the replica on {member} is damaged"))
     } else if view.is_unreached(member) {
         Some(format!("no node reaches {member}"))
     } else if view.behind(partition).contains(&member) {

@@ -85,6 +85,7 @@ impl Process {
         running.catch_up.check()?;
         let node = running.responder.node();
         catch_up::check_inherited(node)?;
+        catch_up::check_rebuilt(node)?;
         let map = node.routing().map();
         meridian_placement::check_follows(&map, &node::node_facts(node, &map))
     }

@@ -80,6 +80,7 @@ use meridian_node::{
     hand_over_all,
     identity::{DataDir, DataDirError, Identity},
 };
+use meridian_placement::backups::shell_word;
 use meridian_proto::{self as proto, DESCRIPTORS, internal::internode_server::InternodeServer, v1};
 use meridian_telemetry as telemetry;
 use meridian_transport::starts::{KnownStarts, Start};
@@ -138,6 +139,17 @@ pub enum StartError {
         /// Cause.
         source: io::Error,
     },
+    /// A file that all replicas of the node need is damaged or lost.
+    #[error(
+        "{cause}\nKeep the data directory, because it may have the only copy of rows. If the damage cannot be undone, this \
+         command checks that the other nodes have all rows, moves the files aside, and lets the next start rebuild the node:\n  {command}"
+    )]
+    Damaged {
+        /// What is damaged.
+        cause: Box<Self>,
+        /// The command that repairs the node.
+        command: String,
+    },
     /// The control file of a fault drill cannot be opened (`drill_control`).
     #[error(transparent)]
     Control(io::Error),
@@ -153,6 +165,26 @@ pub enum StartError {
 }
 
 impl StartError {
+    /// Adds the command that repairs the node to an error about damaged files.
+    fn with_remedy(self, config: &NodeConfig) -> Self {
+        let is_damage = match &self {
+            Self::DataDir(DataDirError::Damaged { .. }) => true,
+            Self::DataDir(DataDirError::Part { bad, .. }) => bad.flaw != meridian_node::identity::parts::Flaw::Missing,
+            Self::Log { source, .. } => meridian_log::is_damage(source),
+            _ => false,
+        };
+        if !is_damage {
+            return self;
+        }
+        let data = std::path::absolute(&config.data).unwrap_or_else(|_| config.data.clone());
+        let address = shell_word(&config.advertised_at(config.listen));
+        let mut command = format!("meridian node replace {address} --data {}", shell_word(&data.to_string_lossy()));
+        if !config.join.is_empty() {
+            command += &format!(" --endpoints {}", shell_word(&config.join.join(",")));
+        }
+        Self::Damaged { cause: Box::new(self), command }
+    }
+
     /// Makes the error for the log or the snapshots in this folder.
     fn at(folder: &Path) -> impl FnOnce(io::Error) -> Self {
         let path = folder.display().to_string();
@@ -321,7 +353,7 @@ impl std::fmt::Debug for ServerHandle {
 #[inline(never)]
 pub fn start(config: NodeConfig) -> BoxFuture<'static, Result<ServerHandle, StartError>> {
     // An `async fn` is compiled in each crate that awaits it, with all that it awaits or spawns: here, the whole server.
-    Box::pin(start_process(config, None))
+    Box::pin(async move { start_process(config.clone(), None).await.map_err(|error| error.with_remedy(&config)) })
 }
 
 async fn start_process(

@@ -155,6 +155,14 @@ catalogue! {
     CLIENT_CERTIFICATE_EXPIRES_SECONDS: gauge = "meridian_client_certificate_expires_seconds";
     /// 1 while this node has a fault in its surroundings, by the `kind` of its finding.
     HOST_FAULT: gauge = "meridian_host_fault";
+    /// Time since the start of this node's last whole check of its files and rows, or else since its own start.
+    VERIFY_AGE_SECONDS: gauge = "meridian_verify_age_seconds";
+    /// Bytes of files and rows that this node has checked.
+    VERIFIED_BYTES_TOTAL: counter = "meridian_verified_bytes_total";
+    /// Damage that this node has found, by `kind`: `log`, `snapshot`, `file` or `replica`.
+    DAMAGE_FOUND_TOTAL: counter = "meridian_damage_found_total";
+    /// Damage that this node has repaired, by `kind`.
+    DAMAGE_REPAIRED_TOTAL: counter = "meridian_damage_repaired_total";
     /// File descriptors in use.
     OPEN_FILES: gauge = "meridian_open_files";
     /// Most file descriptors that the system allows.
@@ -189,6 +197,8 @@ catalogue! {
 /// Message of the log line about each installed snapshot. Drills search the logs for it, because the counter starts
 /// again at zero with the process.
 pub const SNAPSHOT_INSTALLED: &str = "a snapshot of the leader's is in force";
+/// The same for each damage that a node finds.
+pub const DAMAGE_FOUND: &str = "data is damaged";
 
 /// Buckets of every `_seconds` histogram.
 const SECONDS: &[f64] =

@@ -112,11 +112,15 @@ pub enum Kind {
     EtcdRelay = 31,
     /// Asks a node to bring the map of a third one up to date. From feature level 2 on; releases before 0.6 drop it.
     MapRelay = 32,
+    /// Asks for the digests of replicas. Only nodes that know feature level 6 get it.
+    Digests = 33,
+    /// Asks a node to check all its data now, and how far it has come. Only nodes that know feature level 6 get it.
+    Verify = 34,
 }
 
 impl Kind {
     /// Every kind.
-    pub const ALL: [Self; 32] = [
+    pub const ALL: [Self; 34] = [
         Self::Ping,
         Self::RaftAppend,
         Self::RaftVote,
@@ -149,6 +153,8 @@ impl Kind {
         Self::LongMapChange,
         Self::EtcdRelay,
         Self::MapRelay,
+        Self::Digests,
+        Self::Verify,
     ];
 
     /// The usual lane of this kind.

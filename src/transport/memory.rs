@@ -105,6 +105,8 @@ const fn is_order_independent(frame: &Frame) -> bool {
         | Kind::EtcdRelay
         | Kind::MapRelay
         | Kind::News
+        | Kind::Digests
+        | Kind::Verify
         | Kind::HistoryQuery => true,
         Kind::RaftAppend | Kind::RaftTransfer | Kind::MapChange | Kind::LeaderNotice => false,
         Kind::LoadReport | Kind::NodeReport | Kind::Clock | Kind::Beat | Kind::LongMapChange => false,

@@ -295,7 +295,9 @@ try {
   await step('the name of a keyspace stands above its own partitions', async () => {
     const names = ['a-long-name-of-an-empty-keyspace', 'default', 'shop'];
     const events = {
-      overview: { node: 1, health: { level: 'good', sentence: 'All is well.', problems: [] }, nodes: [{ id: 1, address: '', is_alive: true }],
+      overview: { node: 1, health: { level: 'good', sentence: 'All is well.', problems: [] },
+        checks: { minutes: 5, repairs: 1, last_repairs: ['<b>map.bin</b>'] },
+        nodes: [{ id: 1, address: '', is_alive: true }],
         backup: {}, events: [], consoles: [], keyspaces: names.map((name, at) => ({ id: at + 1, name })) },
       partitions: { order: [1, 2, 3], set: [0, 0, 1e6].map((size, at) => [at + 1, at + 1, 1, [1], size, 0, '', true]) },
     };
@@ -309,6 +311,7 @@ try {
     await narrow.goto(url);
     await narrow.waitForFunction(() => globalThis.labels.has('shop'));
     assert.match(await narrow.evaluate(() => [...globalThis.labels].join(' ')), /^a-long[-a-z]*… default shop/);
+    await narrow.getByText('All data was checked within the last 5 minutes. Repairs: 1. Repaired <b>map.bin</b>.').waitFor();
     await narrow.context().close();
   });
 

@@ -6,9 +6,11 @@
 //! * replicas that have applied the same log index have the same state, from the same log entry;
 //! * no version comes from the clock of a node that has started with a wrong one, unless it could not check that clock;
 //! * a node runs no replica that the map on its disk lacks, unless a split has made it;
+//! * no node finds damage before any was caused;
 //! * maps with the same version are equal, and cover every keyspace without gap or overlap.
 
 use crate::{
+    features::damage,
     plan::WRONG_START_MS,
     trace::fnv,
     verdict::{Failure, Failures},
@@ -50,6 +52,8 @@ struct Seen {
     states: BTreeMap<(PartitionId, u64), (u64, u64)>,
     /// Partitions with versions in the future.
     ahead: BTreeSet<PartitionId>,
+    /// Partitions whose rows a plan changes. Their replicas may differ, and are opened again while their node runs.
+    tampered: BTreeSet<PartitionId>,
     maps: BTreeMap<u64, u64>,
     map_at: BTreeMap<(u64, u64), u64>,
 }
@@ -94,6 +98,11 @@ fn look(world: &World, seen: &mut Seen, failures: &Failures) {
         if life.node.incoming_snapshots().waited > REFUSED_AFTER {
             world.count("transfers/refused");
         }
+        if life.node.damage_found() > 0 && !may_have_damage(world) {
+            failures.add(Failure::new("false-alarm", format!("node {n} has found damage")));
+        }
+        let tampered = map.keyspace_by_name(damage::KEYSPACE).into_iter().flat_map(|space| map.partitions_of(space.id));
+        seen.tampered.extend(tampered.flat_map(|one| one.split.iter().map(|split| split.child).chain([one.id])));
         let saved = world.saved_map(n);
         for partition in life.node.partitions() {
             let replica = Some(partition.group().replica());
@@ -114,6 +123,11 @@ fn look(world: &World, seen: &mut Seen, failures: &Failures) {
             }
         }
     }
+}
+
+fn may_have_damage(world: &World) -> bool {
+    let is_caused = world.counts().keys().any(|name| name.starts_with("damage/") || name.starts_with("rotten/"));
+    is_caused || meridian_base::plant::is_any_planted()
 }
 
 fn is_far_ahead(world: &World, time_ms: u64) -> bool {
@@ -170,7 +184,7 @@ impl Seen {
         if known_term != term {
             let what = format!("{id} at {index}: entries of terms {known_term} and {term}; {me:?}");
             failures.add(Failure::new("logs-differ", what));
-        } else if known != digest {
+        } else if known != digest && !self.tampered.contains(&id) {
             failures.add(Failure::new("replicas-differ", format!("{id} at {index}: {me:?} has another state")));
         }
         let received = group.snapshots_received();
@@ -178,7 +192,8 @@ impl Seen {
             world.count("snapshot-installs");
         }
         if let Some(before) = self.lives.insert((id, me.id, lives), status.clone()) {
-            if before.term > status.term || before.applied.index > status.applied.index {
+            let has_unapplied = before.applied.index > status.applied.index && !self.tampered.contains(&id);
+            if before.term > status.term || has_unapplied {
                 failures.add(Failure::new("went-back", format!("{id} {me:?}: {before:?}, then {status:?}")));
             }
             if status.asleep != before.asleep {

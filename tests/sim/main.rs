@@ -13,6 +13,7 @@
 //! | `features` | TTLs, quotas, recoveries, etcd's store, ordered watches and mirrors in a run: their clients and checkers |
 //! | `room` | small disks and histories in these plans, with their checks |
 //! | `invariants`, `stable`, `verdict` | the checks: at any moment, after the faults, and of the answers to clients |
+//! | `damage` | changes rows, and has the scenarios of checks and repairs |
 //! | `backups` | makes backups and follows changes meanwhile, and compares them with the cluster |
 //! | `shrink`, `artifacts` | make a failing plan smaller, and store it |
 //! | `suite`, `command`, `coverage` | the tests of `cargo test`, the commands below, and what the runs have covered |
@@ -32,6 +33,7 @@ mod backups;
 mod client;
 mod command;
 mod coverage;
+mod damage;
 mod ended;
 mod etcd;
 mod faults;

@@ -234,6 +234,7 @@ fn provocation(bug: Bug) -> Provocation {
             crate::faults::parts::without_logs,
             &["lost-", "stale-", "not-linearizable", REVERSION],
         ),
+        Bug::RepairedReplicaVotesEarly => new(10, &[Register], &[], changed_rows, &["lost-", "logs-differ", REVERSION]),
         Bug::LeaseOfOwnLength => new(10, &[Register], &[], one_long_lease, STALE),
         Bug::ChangeReturnsEarly => unreachable!("the drill detects {bug:?}"),
         Bug::CountInPieces => new(5, &[Bank], &[], nothing, &["wrong-count"]),
@@ -310,6 +311,11 @@ fn upgraded_while_calls_wait(plan: &mut Plan) {
 fn bad_endings(plan: &mut Plan) {
     plan.features.endings = true;
     plan.chaos_ms = 3 * CHAOS_MS;
+}
+
+fn changed_rows(plan: &mut Plan) {
+    no_snapshots(plan);
+    plan.features.damage = true;
 }
 
 fn small_disks(plan: &mut Plan) {

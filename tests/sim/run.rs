@@ -34,7 +34,7 @@ use meridian_base::{
 };
 use meridian_env::spawn;
 use meridian_log::memory::{Lose, SyncTime};
-use meridian_node::Scale;
+use meridian_node::{Scale, config::VerifySettings};
 use meridian_placement::{Map, Standing};
 use meridian_proof::{
     check::{CheckResult, replicas},
@@ -140,6 +140,7 @@ fn settings(plan: &Plan, keep_trace: bool) -> Settings {
         } else {
             Scale::default()
         },
+        verify: VerifySettings { every_ms: features::damage::VERIFY_EVERY_MS, ..VerifySettings::default() },
         zones: features::leader_zones::zone_count(plan),
         keep_trace,
     }

@@ -4,7 +4,7 @@
 use crate::{
     command,
     coverage::Coverage,
-    ended,
+    damage, ended,
     etcd::{self, outages as etcd_outages},
     faults::{replica_counts, timings},
     plan::{KINDS, Plan},
@@ -51,6 +51,7 @@ pub(crate) fn trials() -> Vec<Trial> {
         catching_up::SCENARIOS,
         checks::SCENARIOS,
         clocks::SCENARIOS,
+        damage::SCENARIOS,
         disconnects::SCENARIOS,
         etcd::SCENARIOS,
         etcd_outages::SCENARIOS,

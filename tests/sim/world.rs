@@ -25,6 +25,7 @@ use meridian_log::{
 };
 use meridian_node::{
     Budgets, Node, Parts, PlannerSettings, SaveMap, Scale,
+    config::VerifySettings,
     config::{Limits, NodeConfig},
 };
 use meridian_placement::{Command, CreateKeyspace, Map, RegisterNode, Reply, SplitPoints};
@@ -125,6 +126,7 @@ pub(crate) struct Settings {
     /// When the cluster splits and merges partitions by itself, if it does.
     pub(crate) sizing: Option<Sizing>,
     pub(crate) scale: Scale,
+    pub(crate) verify: VerifySettings,
     /// Node n is in the zone n % `zones`. 0: nodes have no zones.
     pub(crate) zones: u64,
     pub(crate) keep_trace: bool,
@@ -145,6 +147,7 @@ impl Default for Settings {
             down_after: Duration::from_millis(usual_down_after_ms()),
             sizing: None,
             scale: Scale::default(),
+            verify: VerifySettings::default(),
             zones: 0,
             keep_trace: false,
         }
@@ -493,6 +496,7 @@ impl World {
                     merge_after: Duration::from_millis(merge_after_ms),
                 },
                 disk: None,
+                verify: settings.verify,
             });
             let responder = Responder::start(Arc::clone(&node), Arc::new(Limits::default()), Duration::from_secs(5));
             self.0.network.attach(id, Arc::new(Learning(endpoint, book)));
@@ -526,6 +530,8 @@ impl World {
         }
         life.node.endpoint().close();
         disk.crash(lose);
+        // A start with a damaged log is a fault of its own, `Fault::BitRot`, after which the node is lost.
+        disk.remove_bit_rot();
         self.0.machines.lock().unwrap().get_mut(&n).unwrap().crashing = false;
     }
 

@@ -281,7 +281,13 @@ type ClusterStatusReply struct {
 	// True if the cluster is not healthy only because stores of etcd's API refuse calls until they are restored.
 	LacksOnlyRows bool `protobuf:"varint,43,opt,name=lacks_only_rows,json=lacksOnlyRows,proto3" json:"lacks_only_rows,omitempty"`
 	// As in `DiagnoseReply`.
-	Findings      []*Finding `protobuf:"bytes,44,rep,name=findings,proto3" json:"findings,omitempty"`
+	Findings []*Finding `protobuf:"bytes,44,rep,name=findings,proto3" json:"findings,omitempty"`
+	// All nodes have checked all their data within this many milliseconds. Not set if one has not told of a whole check.
+	CheckAgeMs *uint64 `protobuf:"varint,45,opt,name=check_age_ms,json=checkAgeMs,proto3,oneof" json:"check_age_ms,omitempty"`
+	// How often nodes have repaired damage since their starts.
+	Repairs uint64 `protobuf:"varint,46,opt,name=repairs,proto3" json:"repairs,omitempty"`
+	// The latest repair of each node that has made one within a day, for people.
+	LastRepairs   []string `protobuf:"bytes,47,rep,name=last_repairs,json=lastRepairs,proto3" json:"last_repairs,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -487,6 +493,27 @@ func (x *ClusterStatusReply) GetLacksOnlyRows() bool {
 func (x *ClusterStatusReply) GetFindings() []*Finding {
 	if x != nil {
 		return x.Findings
+	}
+	return nil
+}
+
+func (x *ClusterStatusReply) GetCheckAgeMs() uint64 {
+	if x != nil && x.CheckAgeMs != nil {
+		return *x.CheckAgeMs
+	}
+	return 0
+}
+
+func (x *ClusterStatusReply) GetRepairs() uint64 {
+	if x != nil {
+		return x.Repairs
+	}
+	return 0
+}
+
+func (x *ClusterStatusReply) GetLastRepairs() []string {
+	if x != nil {
+		return x.LastRepairs
 	}
 	return nil
 }
@@ -6514,6 +6541,280 @@ func (x *ReportRestoreReply) GetChanged() bool {
 	return false
 }
 
+// Begins a check of all data, or asks how far it has come.
+type VerifyClusterRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// A random number other than 0. Requests with the same number belong to one check.
+	Run uint64 `protobuf:"varint,1,opt,name=run,proto3" json:"run,omitempty"`
+	// Also repairs on nodes whose setting `verify.repair` is off, and replaces differing replicas of releases before 0.6.
+	Repair        bool `protobuf:"varint,2,opt,name=repair,proto3" json:"repair,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *VerifyClusterRequest) Reset() {
+	*x = VerifyClusterRequest{}
+	mi := &file_meridian_v1_admin_proto_msgTypes[95]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *VerifyClusterRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*VerifyClusterRequest) ProtoMessage() {}
+
+func (x *VerifyClusterRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_admin_proto_msgTypes[95]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use VerifyClusterRequest.ProtoReflect.Descriptor instead.
+func (*VerifyClusterRequest) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{95}
+}
+
+func (x *VerifyClusterRequest) GetRun() uint64 {
+	if x != nil {
+		return x.Run
+	}
+	return 0
+}
+
+func (x *VerifyClusterRequest) GetRepair() bool {
+	if x != nil {
+		return x.Repair
+	}
+	return false
+}
+
+// The state of a check.
+type VerifyClusterReply struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// One for each node of the cluster.
+	Nodes         []*VerifiedNode `protobuf:"bytes,1,rep,name=nodes,proto3" json:"nodes,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *VerifyClusterReply) Reset() {
+	*x = VerifyClusterReply{}
+	mi := &file_meridian_v1_admin_proto_msgTypes[96]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *VerifyClusterReply) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*VerifyClusterReply) ProtoMessage() {}
+
+func (x *VerifyClusterReply) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_admin_proto_msgTypes[96]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use VerifyClusterReply.ProtoReflect.Descriptor instead.
+func (*VerifyClusterReply) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{96}
+}
+
+func (x *VerifyClusterReply) GetNodes() []*VerifiedNode {
+	if x != nil {
+		return x.Nodes
+	}
+	return nil
+}
+
+// How far one node has come with a check, and what it has found.
+type VerifiedNode struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Its id.
+	Node uint64 `protobuf:"varint,1,opt,name=node,proto3" json:"node,omitempty"`
+	// Whether its checks have ended. Repairs may go on.
+	IsDone bool `protobuf:"varint,2,opt,name=is_done,json=isDone,proto3" json:"is_done,omitempty"`
+	// The bytes of files and rows that it has checked.
+	DoneBytes uint64 `protobuf:"varint,3,opt,name=done_bytes,json=doneBytes,proto3" json:"done_bytes,omitempty"`
+	// About how many it has.
+	DueBytes uint64 `protobuf:"varint,4,opt,name=due_bytes,json=dueBytes,proto3" json:"due_bytes,omitempty"`
+	// The replicas that it has compared with the others.
+	Replicas uint64 `protobuf:"varint,5,opt,name=replicas,proto3" json:"replicas,omitempty"`
+	// The damage that it has, or has had during the check: at most 100 cases.
+	Damage []*Damage `protobuf:"bytes,6,rep,name=damage,proto3" json:"damage,omitempty"`
+	// What it has left out and why, for people.
+	Unchecked []string `protobuf:"bytes,7,rep,name=unchecked,proto3" json:"unchecked,omitempty"`
+	// Whether it may repair damage now.
+	MayRepair     bool `protobuf:"varint,8,opt,name=may_repair,json=mayRepair,proto3" json:"may_repair,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *VerifiedNode) Reset() {
+	*x = VerifiedNode{}
+	mi := &file_meridian_v1_admin_proto_msgTypes[97]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *VerifiedNode) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*VerifiedNode) ProtoMessage() {}
+
+func (x *VerifiedNode) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_admin_proto_msgTypes[97]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use VerifiedNode.ProtoReflect.Descriptor instead.
+func (*VerifiedNode) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{97}
+}
+
+func (x *VerifiedNode) GetNode() uint64 {
+	if x != nil {
+		return x.Node
+	}
+	return 0
+}
+
+func (x *VerifiedNode) GetIsDone() bool {
+	if x != nil {
+		return x.IsDone
+	}
+	return false
+}
+
+func (x *VerifiedNode) GetDoneBytes() uint64 {
+	if x != nil {
+		return x.DoneBytes
+	}
+	return 0
+}
+
+func (x *VerifiedNode) GetDueBytes() uint64 {
+	if x != nil {
+		return x.DueBytes
+	}
+	return 0
+}
+
+func (x *VerifiedNode) GetReplicas() uint64 {
+	if x != nil {
+		return x.Replicas
+	}
+	return 0
+}
+
+func (x *VerifiedNode) GetDamage() []*Damage {
+	if x != nil {
+		return x.Damage
+	}
+	return nil
+}
+
+func (x *VerifiedNode) GetUnchecked() []string {
+	if x != nil {
+		return x.Unchecked
+	}
+	return nil
+}
+
+func (x *VerifiedNode) GetMayRepair() bool {
+	if x != nil {
+		return x.MayRepair
+	}
+	return false
+}
+
+// One case of damage.
+type Damage struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// `log`, `snapshot`, `file` or `replica`. Later releases may add others.
+	Kind string `protobuf:"bytes,1,opt,name=kind,proto3" json:"kind,omitempty"`
+	// The file and the offset, or the partition and the cause, for people.
+	What string `protobuf:"bytes,2,opt,name=what,proto3" json:"what,omitempty"`
+	// Whether it is over.
+	IsRepaired    bool `protobuf:"varint,3,opt,name=is_repaired,json=isRepaired,proto3" json:"is_repaired,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Damage) Reset() {
+	*x = Damage{}
+	mi := &file_meridian_v1_admin_proto_msgTypes[98]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Damage) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Damage) ProtoMessage() {}
+
+func (x *Damage) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_admin_proto_msgTypes[98]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Damage.ProtoReflect.Descriptor instead.
+func (*Damage) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{98}
+}
+
+func (x *Damage) GetKind() string {
+	if x != nil {
+		return x.Kind
+	}
+	return ""
+}
+
+func (x *Damage) GetWhat() string {
+	if x != nil {
+		return x.What
+	}
+	return ""
+}
+
+func (x *Damage) GetIsRepaired() bool {
+	if x != nil {
+		return x.IsRepaired
+	}
+	return false
+}
+
 var File_meridian_v1_admin_proto protoreflect.FileDescriptor
 
 const file_meridian_v1_admin_proto_rawDesc = "" +
@@ -6526,7 +6827,7 @@ const file_meridian_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x18\n" +
 	"\acreated\x18\x02 \x01(\bR\acreated\"\x16\n" +
-	"\x14ClusterStatusRequest\"\x92\b\n" +
+	"\x14ClusterStatusRequest\"\x87\t\n" +
 	"\x12ClusterStatusReply\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x12\n" +
@@ -6557,7 +6858,12 @@ const file_meridian_v1_admin_proto_rawDesc = "" +
 	"\x06backup\x18) \x01(\tR\x06backup\x12@\n" +
 	"\x0ebackup_targets\x18* \x03(\v2\x19.meridian.v1.BackupTargetR\rbackupTargets\x12&\n" +
 	"\x0flacks_only_rows\x18+ \x01(\bR\rlacksOnlyRows\x120\n" +
-	"\bfindings\x18, \x03(\v2\x14.meridian.v1.FindingR\bfindings\"+\n" +
+	"\bfindings\x18, \x03(\v2\x14.meridian.v1.FindingR\bfindings\x12%\n" +
+	"\fcheck_age_ms\x18- \x01(\x04H\x00R\n" +
+	"checkAgeMs\x88\x01\x01\x12\x18\n" +
+	"\arepairs\x18. \x01(\x04R\arepairs\x12!\n" +
+	"\flast_repairs\x18/ \x03(\tR\vlastRepairsB\x0f\n" +
+	"\r_check_age_ms\"+\n" +
 	"\x11RequireTlsRequest\x12\x16\n" +
 	"\x06anyway\x18\x01 \x01(\bR\x06anyway\"+\n" +
 	"\x0fRequireTlsReply\x12\x18\n" +
@@ -6993,13 +7299,34 @@ const file_meridian_v1_admin_proto_rawDesc = "" +
 	"\aunix_ms\x18\x01 \x01(\x04R\x06unixMs\x12-\n" +
 	"\x04lost\x18\x02 \x03(\v2\x19.meridian.v1.KeyspacePartR\x04lost\".\n" +
 	"\x12ReportRestoreReply\x12\x18\n" +
-	"\achanged\x18\x01 \x01(\bR\achanged*P\n" +
+	"\achanged\x18\x01 \x01(\bR\achanged\"@\n" +
+	"\x14VerifyClusterRequest\x12\x10\n" +
+	"\x03run\x18\x01 \x01(\x04R\x03run\x12\x16\n" +
+	"\x06repair\x18\x02 \x01(\bR\x06repair\"E\n" +
+	"\x12VerifyClusterReply\x12/\n" +
+	"\x05nodes\x18\x01 \x03(\v2\x19.meridian.v1.VerifiedNodeR\x05nodes\"\xfd\x01\n" +
+	"\fVerifiedNode\x12\x12\n" +
+	"\x04node\x18\x01 \x01(\x04R\x04node\x12\x17\n" +
+	"\ais_done\x18\x02 \x01(\bR\x06isDone\x12\x1d\n" +
+	"\n" +
+	"done_bytes\x18\x03 \x01(\x04R\tdoneBytes\x12\x1b\n" +
+	"\tdue_bytes\x18\x04 \x01(\x04R\bdueBytes\x12\x1a\n" +
+	"\breplicas\x18\x05 \x01(\x04R\breplicas\x12+\n" +
+	"\x06damage\x18\x06 \x03(\v2\x13.meridian.v1.DamageR\x06damage\x12\x1c\n" +
+	"\tunchecked\x18\a \x03(\tR\tunchecked\x12\x1d\n" +
+	"\n" +
+	"may_repair\x18\b \x01(\bR\tmayRepair\"Q\n" +
+	"\x06Damage\x12\x12\n" +
+	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x12\n" +
+	"\x04what\x18\x02 \x01(\tR\x04what\x12\x1f\n" +
+	"\vis_repaired\x18\x03 \x01(\bR\n" +
+	"isRepaired*P\n" +
 	"\x05Right\x12\x15\n" +
 	"\x11RIGHT_UNSPECIFIED\x10\x00\x12\x0e\n" +
 	"\n" +
 	"RIGHT_READ\x10\x01\x12\x0f\n" +
 	"\vRIGHT_WRITE\x10\x02\x12\x0f\n" +
-	"\vRIGHT_ADMIN\x10\x032\xe1\x15\n" +
+	"\vRIGHT_ADMIN\x10\x032\xb6\x16\n" +
 	"\x05Admin\x128\n" +
 	"\x04Init\x12\x18.meridian.v1.InitRequest\x1a\x16.meridian.v1.InitReply\x12S\n" +
 	"\rClusterStatus\x12!.meridian.v1.ClusterStatusRequest\x1a\x1f.meridian.v1.ClusterStatusReply\x12G\n" +
@@ -7037,7 +7364,8 @@ const file_meridian_v1_admin_proto_rawDesc = "" +
 	"\fReportBackup\x12 .meridian.v1.ReportBackupRequest\x1a\x1e.meridian.v1.ReportBackupReply\x12S\n" +
 	"\rReportRestore\x12!.meridian.v1.ReportRestoreRequest\x1a\x1f.meridian.v1.ReportRestoreReply\x12J\n" +
 	"\n" +
-	"ImportEtcd\x12\x1e.meridian.v1.ImportEtcdRequest\x1a\x1c.meridian.v1.ImportEtcdReplyBI\n" +
+	"ImportEtcd\x12\x1e.meridian.v1.ImportEtcdRequest\x1a\x1c.meridian.v1.ImportEtcdReply\x12S\n" +
+	"\rVerifyCluster\x12!.meridian.v1.VerifyClusterRequest\x1a\x1f.meridian.v1.VerifyClusterReplyBI\n" +
 	"\x0eio.meridian.v1P\x01Z5github.com/meridian-kv/meridian/clients/go/meridianv1b\x06proto3"
 
 var (
@@ -7053,7 +7381,7 @@ func file_meridian_v1_admin_proto_rawDescGZIP() []byte {
 }
 
 var file_meridian_v1_admin_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_meridian_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 98)
+var file_meridian_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 102)
 var file_meridian_v1_admin_proto_goTypes = []any{
 	(Right)(0),                       // 0: meridian.v1.Right
 	(*InitRequest)(nil),              // 1: meridian.v1.InitRequest
@@ -7151,59 +7479,63 @@ var file_meridian_v1_admin_proto_goTypes = []any{
 	(*RestoreBegin)(nil),             // 93: meridian.v1.RestoreBegin
 	(*RestoreEnd)(nil),               // 94: meridian.v1.RestoreEnd
 	(*ReportRestoreReply)(nil),       // 95: meridian.v1.ReportRestoreReply
-	nil,                              // 96: meridian.v1.ListUsersReply.EtcdUsersEntry
-	nil,                              // 97: meridian.v1.ListUsersReply.EtcdRolesEntry
-	nil,                              // 98: meridian.v1.ImportEtcdLeases.TtlsEntry
-	(*Replica)(nil),                  // 99: meridian.v1.Replica
-	(*Node)(nil),                     // 100: meridian.v1.Node
-	(NodeStanding)(0),                // 101: meridian.v1.NodeStanding
-	(KeyKind)(0),                     // 102: meridian.v1.KeyKind
-	(Layout)(0),                      // 103: meridian.v1.Layout
-	(*Keyspace)(nil),                 // 104: meridian.v1.Keyspace
-	(*Partition)(nil),                // 105: meridian.v1.Partition
+	(*VerifyClusterRequest)(nil),     // 96: meridian.v1.VerifyClusterRequest
+	(*VerifyClusterReply)(nil),       // 97: meridian.v1.VerifyClusterReply
+	(*VerifiedNode)(nil),             // 98: meridian.v1.VerifiedNode
+	(*Damage)(nil),                   // 99: meridian.v1.Damage
+	nil,                              // 100: meridian.v1.ListUsersReply.EtcdUsersEntry
+	nil,                              // 101: meridian.v1.ListUsersReply.EtcdRolesEntry
+	nil,                              // 102: meridian.v1.ImportEtcdLeases.TtlsEntry
+	(*Replica)(nil),                  // 103: meridian.v1.Replica
+	(*Node)(nil),                     // 104: meridian.v1.Node
+	(NodeStanding)(0),                // 105: meridian.v1.NodeStanding
+	(KeyKind)(0),                     // 106: meridian.v1.KeyKind
+	(Layout)(0),                      // 107: meridian.v1.Layout
+	(*Keyspace)(nil),                 // 108: meridian.v1.Keyspace
+	(*Partition)(nil),                // 109: meridian.v1.Partition
 }
 var file_meridian_v1_admin_proto_depIdxs = []int32{
-	99,  // 0: meridian.v1.ClusterStatusReply.driver_members:type_name -> meridian.v1.Replica
-	100, // 1: meridian.v1.ClusterStatusReply.nodes:type_name -> meridian.v1.Node
+	103, // 0: meridian.v1.ClusterStatusReply.driver_members:type_name -> meridian.v1.Replica
+	104, // 1: meridian.v1.ClusterStatusReply.nodes:type_name -> meridian.v1.Node
 	87,  // 2: meridian.v1.ClusterStatusReply.backup_targets:type_name -> meridian.v1.BackupTarget
 	40,  // 3: meridian.v1.ClusterStatusReply.findings:type_name -> meridian.v1.Finding
 	9,   // 4: meridian.v1.RaiseFeatureLevelReply.behind:type_name -> meridian.v1.NodeFeatureLevel
 	12,  // 5: meridian.v1.ListNodesReply.nodes:type_name -> meridian.v1.NodeStatus
-	100, // 6: meridian.v1.NodeStatus.node:type_name -> meridian.v1.Node
+	104, // 6: meridian.v1.NodeStatus.node:type_name -> meridian.v1.Node
 	13,  // 7: meridian.v1.NodeStatus.memory:type_name -> meridian.v1.NodeMemory
-	101, // 8: meridian.v1.SetNodeStandingRequest.standing:type_name -> meridian.v1.NodeStanding
-	101, // 9: meridian.v1.SetNodeStandingReply.standing:type_name -> meridian.v1.NodeStanding
+	105, // 8: meridian.v1.SetNodeStandingRequest.standing:type_name -> meridian.v1.NodeStanding
+	105, // 9: meridian.v1.SetNodeStandingReply.standing:type_name -> meridian.v1.NodeStanding
 	18,  // 10: meridian.v1.SetNodeStandingReply.refused:type_name -> meridian.v1.NodeBlocker
 	18,  // 11: meridian.v1.SetNodeStandingReply.waiting:type_name -> meridian.v1.NodeBlocker
-	101, // 12: meridian.v1.ReplaceNodeReply.standing:type_name -> meridian.v1.NodeStanding
+	105, // 12: meridian.v1.ReplaceNodeReply.standing:type_name -> meridian.v1.NodeStanding
 	18,  // 13: meridian.v1.ReplaceNodeReply.refused:type_name -> meridian.v1.NodeBlocker
-	102, // 14: meridian.v1.CreateKeyspaceRequest.keys:type_name -> meridian.v1.KeyKind
-	103, // 15: meridian.v1.CreateKeyspaceRequest.layout:type_name -> meridian.v1.Layout
-	104, // 16: meridian.v1.CreateKeyspaceReply.keyspace:type_name -> meridian.v1.Keyspace
+	106, // 14: meridian.v1.CreateKeyspaceRequest.keys:type_name -> meridian.v1.KeyKind
+	107, // 15: meridian.v1.CreateKeyspaceRequest.layout:type_name -> meridian.v1.Layout
+	108, // 16: meridian.v1.CreateKeyspaceReply.keyspace:type_name -> meridian.v1.Keyspace
 	27,  // 17: meridian.v1.RecoverPartitionReply.replicas:type_name -> meridian.v1.SurveyedReplica
-	104, // 18: meridian.v1.ListKeyspacesReply.keyspaces:type_name -> meridian.v1.Keyspace
+	108, // 18: meridian.v1.ListKeyspacesReply.keyspaces:type_name -> meridian.v1.Keyspace
 	30,  // 19: meridian.v1.ListKeyspacesReply.dropped:type_name -> meridian.v1.DroppedKeyspace
 	91,  // 20: meridian.v1.ListKeyspacesReply.incomplete:type_name -> meridian.v1.IncompleteKeyspace
-	104, // 21: meridian.v1.DroppedKeyspace.keyspace:type_name -> meridian.v1.Keyspace
-	104, // 22: meridian.v1.GetKeyspaceReply.keyspace:type_name -> meridian.v1.Keyspace
-	105, // 23: meridian.v1.GetKeyspaceReply.partitions:type_name -> meridian.v1.Partition
+	108, // 21: meridian.v1.DroppedKeyspace.keyspace:type_name -> meridian.v1.Keyspace
+	108, // 22: meridian.v1.GetKeyspaceReply.keyspace:type_name -> meridian.v1.Keyspace
+	109, // 23: meridian.v1.GetKeyspaceReply.partitions:type_name -> meridian.v1.Partition
 	33,  // 24: meridian.v1.GetKeyspaceReply.statuses:type_name -> meridian.v1.PartitionStatus
 	34,  // 25: meridian.v1.PartitionStatus.load:type_name -> meridian.v1.PartitionLoad
-	105, // 26: meridian.v1.ExplainPartitionReply.partition:type_name -> meridian.v1.Partition
+	109, // 26: meridian.v1.ExplainPartitionReply.partition:type_name -> meridian.v1.Partition
 	33,  // 27: meridian.v1.ExplainPartitionReply.status:type_name -> meridian.v1.PartitionStatus
 	37,  // 28: meridian.v1.ExplainPartitionReply.decisions:type_name -> meridian.v1.Decision
 	40,  // 29: meridian.v1.DiagnoseReply.findings:type_name -> meridian.v1.Finding
-	104, // 30: meridian.v1.RestoreKeyspaceReply.keyspace:type_name -> meridian.v1.Keyspace
+	108, // 30: meridian.v1.RestoreKeyspaceReply.keyspace:type_name -> meridian.v1.Keyspace
 	48,  // 31: meridian.v1.User.grants:type_name -> meridian.v1.Grant
 	49,  // 32: meridian.v1.User.tokens:type_name -> meridian.v1.UserToken
 	0,   // 33: meridian.v1.Grant.right:type_name -> meridian.v1.Right
 	47,  // 34: meridian.v1.ListUsersReply.users:type_name -> meridian.v1.User
-	96,  // 35: meridian.v1.ListUsersReply.etcd_users:type_name -> meridian.v1.ListUsersReply.EtcdUsersEntry
-	97,  // 36: meridian.v1.ListUsersReply.etcd_roles:type_name -> meridian.v1.ListUsersReply.EtcdRolesEntry
+	100, // 35: meridian.v1.ListUsersReply.etcd_users:type_name -> meridian.v1.ListUsersReply.EtcdUsersEntry
+	101, // 36: meridian.v1.ListUsersReply.etcd_roles:type_name -> meridian.v1.ListUsersReply.EtcdRolesEntry
 	47,  // 37: meridian.v1.SetUserRequest.user:type_name -> meridian.v1.User
-	104, // 38: meridian.v1.AlterKeyspaceReply.keyspace:type_name -> meridian.v1.Keyspace
-	104, // 39: meridian.v1.SetLeaderZonesReply.keyspace:type_name -> meridian.v1.Keyspace
-	104, // 40: meridian.v1.SetReplicasReply.keyspace:type_name -> meridian.v1.Keyspace
+	108, // 38: meridian.v1.AlterKeyspaceReply.keyspace:type_name -> meridian.v1.Keyspace
+	108, // 39: meridian.v1.SetLeaderZonesReply.keyspace:type_name -> meridian.v1.Keyspace
+	108, // 40: meridian.v1.SetReplicasReply.keyspace:type_name -> meridian.v1.Keyspace
 	64,  // 41: meridian.v1.SetQuotaReply.quota:type_name -> meridian.v1.Quota
 	64,  // 42: meridian.v1.ListQuotasReply.quotas:type_name -> meridian.v1.Quota
 	67,  // 43: meridian.v1.RecoverClusterReply.keyspaces:type_name -> meridian.v1.KeptKeyspace
@@ -7211,7 +7543,7 @@ var file_meridian_v1_admin_proto_depIdxs = []int32{
 	73,  // 45: meridian.v1.ImportEtcdRequest.batch:type_name -> meridian.v1.ImportEtcdBatch
 	74,  // 46: meridian.v1.ImportEtcdBatch.keys:type_name -> meridian.v1.ImportEtcdKey
 	75,  // 47: meridian.v1.ImportEtcdBatch.leases:type_name -> meridian.v1.ImportEtcdLeases
-	98,  // 48: meridian.v1.ImportEtcdLeases.ttls:type_name -> meridian.v1.ImportEtcdLeases.TtlsEntry
+	102, // 48: meridian.v1.ImportEtcdLeases.ttls:type_name -> meridian.v1.ImportEtcdLeases.TtlsEntry
 	79,  // 49: meridian.v1.ListEtcdStoresReply.stores:type_name -> meridian.v1.EtcdStore
 	80,  // 50: meridian.v1.EtcdStore.figures:type_name -> meridian.v1.EtcdFigures
 	82,  // 51: meridian.v1.EtcdUser.common_names:type_name -> meridian.v1.CommonNames
@@ -7225,81 +7557,85 @@ var file_meridian_v1_admin_proto_depIdxs = []int32{
 	93,  // 59: meridian.v1.ReportRestoreRequest.begins:type_name -> meridian.v1.RestoreBegin
 	94,  // 60: meridian.v1.ReportRestoreRequest.ended:type_name -> meridian.v1.RestoreEnd
 	90,  // 61: meridian.v1.RestoreEnd.lost:type_name -> meridian.v1.KeyspacePart
-	81,  // 62: meridian.v1.ListUsersReply.EtcdUsersEntry.value:type_name -> meridian.v1.EtcdUser
-	84,  // 63: meridian.v1.ListUsersReply.EtcdRolesEntry.value:type_name -> meridian.v1.EtcdRole
-	1,   // 64: meridian.v1.Admin.Init:input_type -> meridian.v1.InitRequest
-	3,   // 65: meridian.v1.Admin.ClusterStatus:input_type -> meridian.v1.ClusterStatusRequest
-	10,  // 66: meridian.v1.Admin.ListNodes:input_type -> meridian.v1.ListNodesRequest
-	14,  // 67: meridian.v1.Admin.SetNodeStanding:input_type -> meridian.v1.SetNodeStandingRequest
-	16,  // 68: meridian.v1.Admin.ReplaceNode:input_type -> meridian.v1.ReplaceNodeRequest
-	7,   // 69: meridian.v1.Admin.RaiseFeatureLevel:input_type -> meridian.v1.RaiseFeatureLevelRequest
-	5,   // 70: meridian.v1.Admin.RequireTls:input_type -> meridian.v1.RequireTlsRequest
-	19,  // 71: meridian.v1.Admin.CreateKeyspace:input_type -> meridian.v1.CreateKeyspaceRequest
-	28,  // 72: meridian.v1.Admin.ListKeyspaces:input_type -> meridian.v1.ListKeyspacesRequest
-	31,  // 73: meridian.v1.Admin.GetKeyspace:input_type -> meridian.v1.GetKeyspaceRequest
-	21,  // 74: meridian.v1.Admin.SplitPartition:input_type -> meridian.v1.SplitPartitionRequest
-	23,  // 75: meridian.v1.Admin.MergePartition:input_type -> meridian.v1.MergePartitionRequest
-	25,  // 76: meridian.v1.Admin.RecoverPartition:input_type -> meridian.v1.RecoverPartitionRequest
-	35,  // 77: meridian.v1.Admin.ExplainPartition:input_type -> meridian.v1.ExplainPartitionRequest
-	38,  // 78: meridian.v1.Admin.Diagnose:input_type -> meridian.v1.DiagnoseRequest
-	50,  // 79: meridian.v1.Admin.ListUsers:input_type -> meridian.v1.ListUsersRequest
-	52,  // 80: meridian.v1.Admin.SetUser:input_type -> meridian.v1.SetUserRequest
-	41,  // 81: meridian.v1.Admin.DropKeyspace:input_type -> meridian.v1.DropKeyspaceRequest
-	45,  // 82: meridian.v1.Admin.RestoreKeyspace:input_type -> meridian.v1.RestoreKeyspaceRequest
-	43,  // 83: meridian.v1.Admin.PurgeKeyspace:input_type -> meridian.v1.PurgeKeyspaceRequest
-	54,  // 84: meridian.v1.Admin.AlterKeyspace:input_type -> meridian.v1.AlterKeyspaceRequest
-	56,  // 85: meridian.v1.Admin.SetReplicas:input_type -> meridian.v1.SetReplicasRequest
-	57,  // 86: meridian.v1.Admin.SetLeaderZones:input_type -> meridian.v1.SetLeaderZonesRequest
-	60,  // 87: meridian.v1.Admin.SetQuota:input_type -> meridian.v1.SetQuotaRequest
-	62,  // 88: meridian.v1.Admin.ListQuotas:input_type -> meridian.v1.ListQuotasRequest
-	68,  // 89: meridian.v1.Admin.AdvanceEtcd:input_type -> meridian.v1.AdvanceEtcdRequest
-	70,  // 90: meridian.v1.Admin.AdvanceEtcdStore:input_type -> meridian.v1.AdvanceEtcdStoreRequest
-	77,  // 91: meridian.v1.Admin.ListEtcdStores:input_type -> meridian.v1.ListEtcdStoresRequest
-	83,  // 92: meridian.v1.Admin.SetEtcdUser:input_type -> meridian.v1.SetEtcdUserRequest
-	86,  // 93: meridian.v1.Admin.SetEtcdRole:input_type -> meridian.v1.SetEtcdRoleRequest
-	65,  // 94: meridian.v1.Admin.RecoverCluster:input_type -> meridian.v1.RecoverClusterRequest
-	88,  // 95: meridian.v1.Admin.ReportBackup:input_type -> meridian.v1.ReportBackupRequest
-	92,  // 96: meridian.v1.Admin.ReportRestore:input_type -> meridian.v1.ReportRestoreRequest
-	71,  // 97: meridian.v1.Admin.ImportEtcd:input_type -> meridian.v1.ImportEtcdRequest
-	2,   // 98: meridian.v1.Admin.Init:output_type -> meridian.v1.InitReply
-	4,   // 99: meridian.v1.Admin.ClusterStatus:output_type -> meridian.v1.ClusterStatusReply
-	11,  // 100: meridian.v1.Admin.ListNodes:output_type -> meridian.v1.ListNodesReply
-	15,  // 101: meridian.v1.Admin.SetNodeStanding:output_type -> meridian.v1.SetNodeStandingReply
-	17,  // 102: meridian.v1.Admin.ReplaceNode:output_type -> meridian.v1.ReplaceNodeReply
-	8,   // 103: meridian.v1.Admin.RaiseFeatureLevel:output_type -> meridian.v1.RaiseFeatureLevelReply
-	6,   // 104: meridian.v1.Admin.RequireTls:output_type -> meridian.v1.RequireTlsReply
-	20,  // 105: meridian.v1.Admin.CreateKeyspace:output_type -> meridian.v1.CreateKeyspaceReply
-	29,  // 106: meridian.v1.Admin.ListKeyspaces:output_type -> meridian.v1.ListKeyspacesReply
-	32,  // 107: meridian.v1.Admin.GetKeyspace:output_type -> meridian.v1.GetKeyspaceReply
-	22,  // 108: meridian.v1.Admin.SplitPartition:output_type -> meridian.v1.SplitPartitionReply
-	24,  // 109: meridian.v1.Admin.MergePartition:output_type -> meridian.v1.MergePartitionReply
-	26,  // 110: meridian.v1.Admin.RecoverPartition:output_type -> meridian.v1.RecoverPartitionReply
-	36,  // 111: meridian.v1.Admin.ExplainPartition:output_type -> meridian.v1.ExplainPartitionReply
-	39,  // 112: meridian.v1.Admin.Diagnose:output_type -> meridian.v1.DiagnoseReply
-	51,  // 113: meridian.v1.Admin.ListUsers:output_type -> meridian.v1.ListUsersReply
-	53,  // 114: meridian.v1.Admin.SetUser:output_type -> meridian.v1.SetUserReply
-	42,  // 115: meridian.v1.Admin.DropKeyspace:output_type -> meridian.v1.DropKeyspaceReply
-	46,  // 116: meridian.v1.Admin.RestoreKeyspace:output_type -> meridian.v1.RestoreKeyspaceReply
-	44,  // 117: meridian.v1.Admin.PurgeKeyspace:output_type -> meridian.v1.PurgeKeyspaceReply
-	55,  // 118: meridian.v1.Admin.AlterKeyspace:output_type -> meridian.v1.AlterKeyspaceReply
-	59,  // 119: meridian.v1.Admin.SetReplicas:output_type -> meridian.v1.SetReplicasReply
-	58,  // 120: meridian.v1.Admin.SetLeaderZones:output_type -> meridian.v1.SetLeaderZonesReply
-	61,  // 121: meridian.v1.Admin.SetQuota:output_type -> meridian.v1.SetQuotaReply
-	63,  // 122: meridian.v1.Admin.ListQuotas:output_type -> meridian.v1.ListQuotasReply
-	69,  // 123: meridian.v1.Admin.AdvanceEtcd:output_type -> meridian.v1.AdvanceEtcdReply
-	69,  // 124: meridian.v1.Admin.AdvanceEtcdStore:output_type -> meridian.v1.AdvanceEtcdReply
-	78,  // 125: meridian.v1.Admin.ListEtcdStores:output_type -> meridian.v1.ListEtcdStoresReply
-	53,  // 126: meridian.v1.Admin.SetEtcdUser:output_type -> meridian.v1.SetUserReply
-	53,  // 127: meridian.v1.Admin.SetEtcdRole:output_type -> meridian.v1.SetUserReply
-	66,  // 128: meridian.v1.Admin.RecoverCluster:output_type -> meridian.v1.RecoverClusterReply
-	89,  // 129: meridian.v1.Admin.ReportBackup:output_type -> meridian.v1.ReportBackupReply
-	95,  // 130: meridian.v1.Admin.ReportRestore:output_type -> meridian.v1.ReportRestoreReply
-	76,  // 131: meridian.v1.Admin.ImportEtcd:output_type -> meridian.v1.ImportEtcdReply
-	98,  // [98:132] is the sub-list for method output_type
-	64,  // [64:98] is the sub-list for method input_type
-	64,  // [64:64] is the sub-list for extension type_name
-	64,  // [64:64] is the sub-list for extension extendee
-	0,   // [0:64] is the sub-list for field type_name
+	98,  // 62: meridian.v1.VerifyClusterReply.nodes:type_name -> meridian.v1.VerifiedNode
+	99,  // 63: meridian.v1.VerifiedNode.damage:type_name -> meridian.v1.Damage
+	81,  // 64: meridian.v1.ListUsersReply.EtcdUsersEntry.value:type_name -> meridian.v1.EtcdUser
+	84,  // 65: meridian.v1.ListUsersReply.EtcdRolesEntry.value:type_name -> meridian.v1.EtcdRole
+	1,   // 66: meridian.v1.Admin.Init:input_type -> meridian.v1.InitRequest
+	3,   // 67: meridian.v1.Admin.ClusterStatus:input_type -> meridian.v1.ClusterStatusRequest
+	10,  // 68: meridian.v1.Admin.ListNodes:input_type -> meridian.v1.ListNodesRequest
+	14,  // 69: meridian.v1.Admin.SetNodeStanding:input_type -> meridian.v1.SetNodeStandingRequest
+	16,  // 70: meridian.v1.Admin.ReplaceNode:input_type -> meridian.v1.ReplaceNodeRequest
+	7,   // 71: meridian.v1.Admin.RaiseFeatureLevel:input_type -> meridian.v1.RaiseFeatureLevelRequest
+	5,   // 72: meridian.v1.Admin.RequireTls:input_type -> meridian.v1.RequireTlsRequest
+	19,  // 73: meridian.v1.Admin.CreateKeyspace:input_type -> meridian.v1.CreateKeyspaceRequest
+	28,  // 74: meridian.v1.Admin.ListKeyspaces:input_type -> meridian.v1.ListKeyspacesRequest
+	31,  // 75: meridian.v1.Admin.GetKeyspace:input_type -> meridian.v1.GetKeyspaceRequest
+	21,  // 76: meridian.v1.Admin.SplitPartition:input_type -> meridian.v1.SplitPartitionRequest
+	23,  // 77: meridian.v1.Admin.MergePartition:input_type -> meridian.v1.MergePartitionRequest
+	25,  // 78: meridian.v1.Admin.RecoverPartition:input_type -> meridian.v1.RecoverPartitionRequest
+	35,  // 79: meridian.v1.Admin.ExplainPartition:input_type -> meridian.v1.ExplainPartitionRequest
+	38,  // 80: meridian.v1.Admin.Diagnose:input_type -> meridian.v1.DiagnoseRequest
+	50,  // 81: meridian.v1.Admin.ListUsers:input_type -> meridian.v1.ListUsersRequest
+	52,  // 82: meridian.v1.Admin.SetUser:input_type -> meridian.v1.SetUserRequest
+	41,  // 83: meridian.v1.Admin.DropKeyspace:input_type -> meridian.v1.DropKeyspaceRequest
+	45,  // 84: meridian.v1.Admin.RestoreKeyspace:input_type -> meridian.v1.RestoreKeyspaceRequest
+	43,  // 85: meridian.v1.Admin.PurgeKeyspace:input_type -> meridian.v1.PurgeKeyspaceRequest
+	54,  // 86: meridian.v1.Admin.AlterKeyspace:input_type -> meridian.v1.AlterKeyspaceRequest
+	56,  // 87: meridian.v1.Admin.SetReplicas:input_type -> meridian.v1.SetReplicasRequest
+	57,  // 88: meridian.v1.Admin.SetLeaderZones:input_type -> meridian.v1.SetLeaderZonesRequest
+	60,  // 89: meridian.v1.Admin.SetQuota:input_type -> meridian.v1.SetQuotaRequest
+	62,  // 90: meridian.v1.Admin.ListQuotas:input_type -> meridian.v1.ListQuotasRequest
+	68,  // 91: meridian.v1.Admin.AdvanceEtcd:input_type -> meridian.v1.AdvanceEtcdRequest
+	70,  // 92: meridian.v1.Admin.AdvanceEtcdStore:input_type -> meridian.v1.AdvanceEtcdStoreRequest
+	77,  // 93: meridian.v1.Admin.ListEtcdStores:input_type -> meridian.v1.ListEtcdStoresRequest
+	83,  // 94: meridian.v1.Admin.SetEtcdUser:input_type -> meridian.v1.SetEtcdUserRequest
+	86,  // 95: meridian.v1.Admin.SetEtcdRole:input_type -> meridian.v1.SetEtcdRoleRequest
+	65,  // 96: meridian.v1.Admin.RecoverCluster:input_type -> meridian.v1.RecoverClusterRequest
+	88,  // 97: meridian.v1.Admin.ReportBackup:input_type -> meridian.v1.ReportBackupRequest
+	92,  // 98: meridian.v1.Admin.ReportRestore:input_type -> meridian.v1.ReportRestoreRequest
+	71,  // 99: meridian.v1.Admin.ImportEtcd:input_type -> meridian.v1.ImportEtcdRequest
+	96,  // 100: meridian.v1.Admin.VerifyCluster:input_type -> meridian.v1.VerifyClusterRequest
+	2,   // 101: meridian.v1.Admin.Init:output_type -> meridian.v1.InitReply
+	4,   // 102: meridian.v1.Admin.ClusterStatus:output_type -> meridian.v1.ClusterStatusReply
+	11,  // 103: meridian.v1.Admin.ListNodes:output_type -> meridian.v1.ListNodesReply
+	15,  // 104: meridian.v1.Admin.SetNodeStanding:output_type -> meridian.v1.SetNodeStandingReply
+	17,  // 105: meridian.v1.Admin.ReplaceNode:output_type -> meridian.v1.ReplaceNodeReply
+	8,   // 106: meridian.v1.Admin.RaiseFeatureLevel:output_type -> meridian.v1.RaiseFeatureLevelReply
+	6,   // 107: meridian.v1.Admin.RequireTls:output_type -> meridian.v1.RequireTlsReply
+	20,  // 108: meridian.v1.Admin.CreateKeyspace:output_type -> meridian.v1.CreateKeyspaceReply
+	29,  // 109: meridian.v1.Admin.ListKeyspaces:output_type -> meridian.v1.ListKeyspacesReply
+	32,  // 110: meridian.v1.Admin.GetKeyspace:output_type -> meridian.v1.GetKeyspaceReply
+	22,  // 111: meridian.v1.Admin.SplitPartition:output_type -> meridian.v1.SplitPartitionReply
+	24,  // 112: meridian.v1.Admin.MergePartition:output_type -> meridian.v1.MergePartitionReply
+	26,  // 113: meridian.v1.Admin.RecoverPartition:output_type -> meridian.v1.RecoverPartitionReply
+	36,  // 114: meridian.v1.Admin.ExplainPartition:output_type -> meridian.v1.ExplainPartitionReply
+	39,  // 115: meridian.v1.Admin.Diagnose:output_type -> meridian.v1.DiagnoseReply
+	51,  // 116: meridian.v1.Admin.ListUsers:output_type -> meridian.v1.ListUsersReply
+	53,  // 117: meridian.v1.Admin.SetUser:output_type -> meridian.v1.SetUserReply
+	42,  // 118: meridian.v1.Admin.DropKeyspace:output_type -> meridian.v1.DropKeyspaceReply
+	46,  // 119: meridian.v1.Admin.RestoreKeyspace:output_type -> meridian.v1.RestoreKeyspaceReply
+	44,  // 120: meridian.v1.Admin.PurgeKeyspace:output_type -> meridian.v1.PurgeKeyspaceReply
+	55,  // 121: meridian.v1.Admin.AlterKeyspace:output_type -> meridian.v1.AlterKeyspaceReply
+	59,  // 122: meridian.v1.Admin.SetReplicas:output_type -> meridian.v1.SetReplicasReply
+	58,  // 123: meridian.v1.Admin.SetLeaderZones:output_type -> meridian.v1.SetLeaderZonesReply
+	61,  // 124: meridian.v1.Admin.SetQuota:output_type -> meridian.v1.SetQuotaReply
+	63,  // 125: meridian.v1.Admin.ListQuotas:output_type -> meridian.v1.ListQuotasReply
+	69,  // 126: meridian.v1.Admin.AdvanceEtcd:output_type -> meridian.v1.AdvanceEtcdReply
+	69,  // 127: meridian.v1.Admin.AdvanceEtcdStore:output_type -> meridian.v1.AdvanceEtcdReply
+	78,  // 128: meridian.v1.Admin.ListEtcdStores:output_type -> meridian.v1.ListEtcdStoresReply
+	53,  // 129: meridian.v1.Admin.SetEtcdUser:output_type -> meridian.v1.SetUserReply
+	53,  // 130: meridian.v1.Admin.SetEtcdRole:output_type -> meridian.v1.SetUserReply
+	66,  // 131: meridian.v1.Admin.RecoverCluster:output_type -> meridian.v1.RecoverClusterReply
+	89,  // 132: meridian.v1.Admin.ReportBackup:output_type -> meridian.v1.ReportBackupReply
+	95,  // 133: meridian.v1.Admin.ReportRestore:output_type -> meridian.v1.ReportRestoreReply
+	76,  // 134: meridian.v1.Admin.ImportEtcd:output_type -> meridian.v1.ImportEtcdReply
+	97,  // 135: meridian.v1.Admin.VerifyCluster:output_type -> meridian.v1.VerifyClusterReply
+	101, // [101:136] is the sub-list for method output_type
+	66,  // [66:101] is the sub-list for method input_type
+	66,  // [66:66] is the sub-list for extension type_name
+	66,  // [66:66] is the sub-list for extension extendee
+	0,   // [0:66] is the sub-list for field type_name
 }
 
 func init() { file_meridian_v1_admin_proto_init() }
@@ -7309,6 +7645,7 @@ func file_meridian_v1_admin_proto_init() {
 	}
 	file_meridian_v1_types_proto_init()
 	file_meridian_v1_topology_proto_init()
+	file_meridian_v1_admin_proto_msgTypes[3].OneofWrappers = []any{}
 	file_meridian_v1_admin_proto_msgTypes[11].OneofWrappers = []any{}
 	file_meridian_v1_admin_proto_msgTypes[26].OneofWrappers = []any{}
 	file_meridian_v1_admin_proto_msgTypes[32].OneofWrappers = []any{}
@@ -7321,7 +7658,7 @@ func file_meridian_v1_admin_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_meridian_v1_admin_proto_rawDesc), len(file_meridian_v1_admin_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   98,
+			NumMessages:   102,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -55,6 +55,7 @@ const (
 	Admin_ReportBackup_FullMethodName      = "/meridian.v1.Admin/ReportBackup"
 	Admin_ReportRestore_FullMethodName     = "/meridian.v1.Admin/ReportRestore"
 	Admin_ImportEtcd_FullMethodName        = "/meridian.v1.Admin/ImportEtcd"
+	Admin_VerifyCluster_FullMethodName     = "/meridian.v1.Admin/VerifyCluster"
 )
 
 // AdminClient is the client API for Admin service.
@@ -155,6 +156,9 @@ type AdminClient interface {
 	ReportRestore(ctx context.Context, in *ReportRestoreRequest, opts ...grpc.CallOption) (*ReportRestoreReply, error)
 	// One step of `meridian etcd import`. Needs the right admin on the keyspace of the store, and feature level 5.
 	ImportEtcd(ctx context.Context, in *ImportEtcdRequest, opts ...grpc.CallOption) (*ImportEtcdReply, error)
+	// Has all nodes check their files and rows now, and compare their replicas. Returns at once with the progress: repeat the
+	// same request, at any node, until all are done. Needs the right admin on everything.
+	VerifyCluster(ctx context.Context, in *VerifyClusterRequest, opts ...grpc.CallOption) (*VerifyClusterReply, error)
 }
 
 type adminClient struct {
@@ -505,6 +509,16 @@ func (c *adminClient) ImportEtcd(ctx context.Context, in *ImportEtcdRequest, opt
 	return out, nil
 }
 
+func (c *adminClient) VerifyCluster(ctx context.Context, in *VerifyClusterRequest, opts ...grpc.CallOption) (*VerifyClusterReply, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(VerifyClusterReply)
+	err := c.cc.Invoke(ctx, Admin_VerifyCluster_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // AdminServer is the server API for Admin service.
 // All implementations must embed UnimplementedAdminServer
 // for forward compatibility.
@@ -603,6 +617,9 @@ type AdminServer interface {
 	ReportRestore(context.Context, *ReportRestoreRequest) (*ReportRestoreReply, error)
 	// One step of `meridian etcd import`. Needs the right admin on the keyspace of the store, and feature level 5.
 	ImportEtcd(context.Context, *ImportEtcdRequest) (*ImportEtcdReply, error)
+	// Has all nodes check their files and rows now, and compare their replicas. Returns at once with the progress: repeat the
+	// same request, at any node, until all are done. Needs the right admin on everything.
+	VerifyCluster(context.Context, *VerifyClusterRequest) (*VerifyClusterReply, error)
 	mustEmbedUnimplementedAdminServer()
 }
 
@@ -714,6 +731,9 @@ func (UnimplementedAdminServer) ReportRestore(context.Context, *ReportRestoreReq
 }
 func (UnimplementedAdminServer) ImportEtcd(context.Context, *ImportEtcdRequest) (*ImportEtcdReply, error) {
 	return nil, status.Error(codes.Unimplemented, "method ImportEtcd not implemented")
+}
+func (UnimplementedAdminServer) VerifyCluster(context.Context, *VerifyClusterRequest) (*VerifyClusterReply, error) {
+	return nil, status.Error(codes.Unimplemented, "method VerifyCluster not implemented")
 }
 func (UnimplementedAdminServer) mustEmbedUnimplementedAdminServer() {}
 func (UnimplementedAdminServer) testEmbeddedByValue()               {}
@@ -1348,6 +1368,24 @@ func _Admin_ImportEtcd_Handler(srv interface{}, ctx context.Context, dec func(in
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Admin_VerifyCluster_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(VerifyClusterRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServer).VerifyCluster(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Admin_VerifyCluster_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServer).VerifyCluster(ctx, req.(*VerifyClusterRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // Admin_ServiceDesc is the grpc.ServiceDesc for Admin service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -1490,6 +1528,10 @@ var Admin_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "ImportEtcd",
 			Handler:    _Admin_ImportEtcd_Handler,
+		},
+		{
+			MethodName: "VerifyCluster",
+			Handler:    _Admin_VerifyCluster_Handler,
 		},
 	},
 	Streams:  []grpc.StreamDesc{},

@@ -8,7 +8,7 @@
 //! * at most one task works on a partition;
 //! * a child is opened only after its parent. If it fails, the parent runs, and can be restarted to create it again.
 
-use super::{run_replica, wanted_replicas};
+use super::{try_replica, wanted_replicas};
 use crate::{Node, loading::Loaded, machines::NewChild, reshape::children};
 use futures_util::{
     StreamExt as _,
@@ -167,13 +167,7 @@ async fn open_stored(node: Arc<Node>, map: Arc<Map>, Stored { partition, replica
     if needs_parent.unwrap_or(false) || node.partition(partition.id).is_some() {
         return Outcome::Done;
     }
-    match run_replica(&node, &map, &partition, replica).await {
-        Ok(()) => Outcome::Done,
-        Err(error) => {
-            tracing::error!(partition = %partition.id, %replica.id, %error, "the replica could not be opened");
-            Outcome::Failed
-        }
-    }
+    if try_replica(&node, &map, &partition, replica).await { Outcome::Done } else { Outcome::Failed }
 }
 
 /// Notes that a future wants to go on, and wakes its task.

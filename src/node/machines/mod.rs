@@ -1,6 +1,7 @@
 //! The state machines that Raft replicates: the rows of a partition, and the state of the placement driver.
 
 pub(crate) mod lock_waits;
+mod trail;
 pub(crate) mod watchers;
 
 use crate::loading::Loaded;
@@ -16,8 +17,13 @@ use meridian_kv as kv;
 use meridian_placement as placement;
 use meridian_raft::{LogPosition, Machine, Restorer};
 use parking_lot::Mutex;
-use std::sync::Arc;
+use std::{
+    collections::BTreeMap,
+    sync::Arc,
+    sync::atomic::{AtomicBool, Ordering},
+};
 use tokio::sync::{Notify, watch};
+use trail::Trail;
 use watchers::Watchers;
 
 /// Why decoding a log entry cannot fail.
@@ -44,6 +50,8 @@ pub struct NewChildren {
     rows_end_sooner: Arc<Notify>,
     /// Decides in which format partitions write their snapshots.
     feature_level: ClusterLevel,
+    /// Set when a snapshot has met rows that have changed in memory.
+    pub(super) has_bad_rows: AtomicBool,
 }
 
 /// While a child holds a claim on its parent, the parent takes no snapshot. So the parent's log, which can create the
@@ -64,7 +72,14 @@ impl NewChildren {
     #[must_use]
     pub fn new(added: Arc<Notify>, bounds_changed: Arc<Notify>, feature_level: ClusterLevel) -> Arc<Self> {
         let (waiting, rows_end_sooner) = Default::default();
-        Arc::new(Self { waiting, added, bounds_changed, rows_end_sooner, feature_level })
+        Arc::new(Self {
+            waiting,
+            added,
+            bounds_changed,
+            rows_end_sooner,
+            feature_level,
+            has_bad_rows: AtomicBool::new(false),
+        })
     }
 
     /// Notified when a row was written that ends before all others of its partition.
@@ -99,6 +114,7 @@ pub struct PartitionMachine {
     lock_waits: Arc<LockWaits>,
     /// Counts the entries and snapshots of this machine, and of those that replace it.
     loaded: Arc<Loaded>,
+    trail: Mutex<Option<Trail>>,
 }
 
 impl PartitionMachine {
@@ -112,6 +128,7 @@ impl PartitionMachine {
             watchers: Arc::default(),
             lock_waits: Arc::default(),
             loaded: Arc::default(),
+            trail: Mutex::default(),
         }
     }
 
@@ -133,6 +150,7 @@ impl PartitionMachine {
     fn apply_entry(&mut self, index: u64, entry: &kv::Entry) -> Vec<kv::Reply> {
         let end_before = self.store.next_row_end_ms();
         let replies = self.apply_writes(index, entry);
+        self.extend_trail(index);
         let end = self.store.next_row_end_ms();
         if end != end_before && end.is_some_and(|end| end_before.is_none_or(|before| end < before)) {
             self.new_children.rows_end_sooner.notify_one();
@@ -182,6 +200,31 @@ impl PartitionMachine {
         self.store.sort_for_split(at, from)
     }
 
+    /// The digests at `applied`, and at those of `indexes` that the trail has. Begins a trail if there is none.
+    pub(super) fn digests(&self, applied: u64, indexes: &[u64]) -> BTreeMap<u64, u64> {
+        let digest = self.store.digest();
+        let mut trail = self.trail.lock();
+        let trail = trail.get_or_insert_with(|| Trail::new(applied, digest));
+        let earlier =
+            indexes.iter().filter(|index| **index < applied).filter_map(|index| Some((*index, trail.at(*index)?)));
+        earlier.chain([(applied, digest)]).collect()
+    }
+
+    fn extend_trail(&mut self, index: u64) {
+        if let Some(trail) = self.trail.get_mut() {
+            trail.add(index, self.store.digest());
+        }
+    }
+
+    pub(super) fn end_trail(&self) {
+        *self.trail.lock() = None;
+    }
+
+    /// For tests: see [`kv::Store::flip_bit`].
+    pub fn flip_bit(&mut self, key: &[u8], is_in_sums: bool) -> bool {
+        self.store.flip_bit(key, is_in_sums)
+    }
+
     pub(super) fn into_store(self) -> kv::Store {
         self.store
     }
@@ -196,6 +239,7 @@ impl PartitionMachine {
             self.new_children.add(NewChild { child, claim: self.claims.subscribe(), parent: Arc::clone(&self.loaded) });
             self.new_children.added.notify_one();
         }
+        self.extend_trail(at.index);
         self.new_children.bounds_changed.notify_one();
         self.wake_all();
     }
@@ -268,11 +312,15 @@ impl Machine for PartitionMachine {
     }
 
     fn freeze_next(&mut self, bytes_max: usize) -> Option<Bytes> {
-        self.store.freeze_next(bytes_max)
+        let chunk = self.store.freeze_next(bytes_max);
+        if self.store.has_bad_rows() {
+            self.new_children.has_bad_rows.store(true, Ordering::Release);
+        }
+        chunk
     }
 
     fn is_frozen(&self) -> bool {
-        self.store.is_frozen()
+        self.store.is_frozen() && !self.store.has_bad_rows()
     }
 
     fn thaw(&mut self) {
@@ -341,7 +389,9 @@ pub struct DriverMachine {
 }
 
 impl DriverMachine {
-    pub(super) fn of(state: placement::State) -> Self {
+    /// A machine with this state.
+    #[must_use]
+    pub fn of(state: placement::State) -> Self {
         Self { state, ..Self::default() }
     }
 

@@ -6,11 +6,11 @@
 
 use crate::limits::memory_use::MemoryUse;
 use meridian_base::key::{NodeId, PartitionId};
-use meridian_placement::diagnosis::{Kind, NodeFacts, Progress, Stage};
+use meridian_placement::diagnosis::{Checks, Kind, NodeFacts, Progress, Stage};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Most nodes and most groups in a message.
-pub(super) const LISTED_MAX: usize = 1_000;
+pub(crate) const LISTED_MAX: usize = 1_000;
 /// Most nodes in a message of a large cluster.
 pub(crate) const UNHEARD_IN_LARGE_MAX: usize = 16;
 /// A refused watch is reported for this long. Its client tries again much sooner.
@@ -107,6 +107,9 @@ pub(crate) struct Condition {
     /// The bytes of writes for its replicas that each leader may admit until the next ping. Left out if there is no limit.
     #[prost(uint64, optional, tag = "61")]
     pub(crate) write_allowance: Option<u64>,
+    /// The checks of its data.
+    #[prost(message, optional, tag = "70")]
+    pub(crate) checks: Option<Checks>,
 }
 
 /// A [`Progress`].
@@ -231,6 +234,7 @@ impl Condition {
             refuses_watches: self.refuses_watches(),
             host: self.is_host_checked.then(|| Kind::of_host().filter_map(told).collect()),
             settings: self.settings.clone(),
+            checks: self.checks.clone(),
             ..NodeFacts::default()
         }
     }

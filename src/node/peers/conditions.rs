@@ -16,6 +16,9 @@ use std::{
 };
 use tokio::time::Instant;
 
+/// In news, the time of the last whole check is rounded down to an hour.
+const CHECK_TIME_STEP_MS: u64 = 3_600_000;
+
 /// What a leader said of its followers still counts for this long after it has fallen silent. Its successor needs some
 /// seconds to notice the same.
 const REMEMBERED: Duration = Duration::from_secs(10);
@@ -41,12 +44,15 @@ impl Conditions {
 
     /// The condition of another node, or of this one, for the news. See [`Self::of`].
     pub(crate) fn to_pass_on(&self, node: Option<NodeId>, is_heard: bool) -> Option<Condition> {
-        let condition = match node {
+        let mut condition = match node {
             None => self.own.lock().clone(),
             Some(node) if is_heard => self.told_by(node, Condition::clone)?,
             Some(node) => self.of_silent(node)?,
         };
         // These change all the time, and each change would be news.
+        if let Some(ms) = condition.checks.as_mut().and_then(|checks| checks.whole_at_ms.as_mut()) {
+            *ms -= *ms % CHECK_TIME_STEP_MS;
+        }
         Some(Condition { map_version: None, memory: None, write_allowance: None, ..condition })
     }
 

@@ -129,8 +129,19 @@ pub async fn survey_partition(node: &Node, id: PartitionId, from: Option<NodeId>
         );
         return Err(Error::new(Reason::NoQuorum, message).outcome(Outcome::NotApplied));
     }
-    let choice = choose_survivor(&partition, &replies, from)?;
+    let choice = choose_survivor(&partition, &replies, from, &unsound(node, &map, &partition, from))?;
     Ok(Survey { partition, replies, choice })
+}
+
+/// The nodes whose replicas make no quorum, although they run. Of replicas that differ, the operator must have chosen one.
+fn unsound(node: &Node, map: &Map, partition: &placement::Partition, chosen: Option<NodeId>) -> Vec<NodeId> {
+    let facts = health::node_facts(node, map);
+    let view = placement::diagnosis::View::new(map, &facts, &BTreeSet::new());
+    if chosen.is_some() && view.disputed.contains(&partition.id) {
+        view.live(partition)
+    } else {
+        view.damaged(partition)
+    }
 }
 
 /// Continues a partition from the replica that was chosen, and waits until it has a leader. Entries that only other

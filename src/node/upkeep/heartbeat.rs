@@ -79,6 +79,7 @@ pub(crate) async fn run(node: Weak<Node>) {
         symptoms.look(&this, &partners.nodes);
         loading.look(&this, &map);
         full_members.look(&this, &followers.behind());
+        crate::verify::report::publish(&this);
         purger.look(&this, &map);
         pings::send(&this, &map, &measure_quotas(&this, &map, &census));
         news::post(&this, &map);
@@ -150,12 +151,17 @@ fn watch_others(node: &Node, map: &placement::Map, others: &BTreeSet<NodeId>, fo
     unheard.truncate(if may_miss_more { UNHEARD_IN_LARGE_MAX } else { usize::MAX });
     node.note_unreached(others);
     let ahead = partitions_ahead(node, census);
+    let mut behind = followers.behind();
+    // So the planner and nodes of older releases, too, know that they cannot count on these replicas.
+    for (id, _) in node.damage.stopped.all().into_keys() {
+        behind.entry(id).or_default().insert(node.id());
+    }
     node.conditions.update(|own| {
         own.ahead = ahead;
         own.is_stopping = Some(node.hands_over());
         own.runs_ms = node.liveness.runs_for().as_millis() as u64;
         (own.map_version, own.may_miss_more) = (Some(map.version()), may_miss_more);
-        own.set_others(unheard.into_iter(), &followers.behind());
+        own.set_others(unheard.into_iter(), &behind);
     });
 }
 

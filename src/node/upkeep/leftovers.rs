@@ -9,7 +9,7 @@
 //! * the child of a split that is newer than the map. Its id is above all ids in the map;
 //! * a damaged replica that the recovery of a cluster has left, perhaps the last copy of its rows. Its id is below all of them.
 
-use crate::replicas::Replicas;
+use crate::{parts::Node, replicas::Replicas};
 use meridian_base::key::{PartitionId, ReplicaId};
 use meridian_env as env;
 use meridian_placement::{Map, Partition, Phase};
@@ -39,6 +39,28 @@ pub(crate) async fn destroy_gone(replicas: &Replicas, map: &Map) {
     }
 }
 
+/// Destroys the damaged replicas that have left their groups. Each was in an earlier map, so it is gone whatever its id is.
+pub(crate) async fn destroy_damaged(node: &Node, map: &Map) {
+    for (key @ (id, replica), stopped) in node.damage.stopped.all() {
+        let is_gone = map.version() >= stopped.known_from && !is_needed(map, id, replica) && !is_new_child(map, id);
+        if is_gone && destroy(&node.replicas, id, replica).await.is_ok() {
+            node.replicas.forget_recovered(id, replica);
+            node.damage.stopped.end_if(key, || true);
+        }
+    }
+}
+
+fn is_needed(map: &Map, id: PartitionId, replica: ReplicaId) -> bool {
+    map.partition(id).is_some_and(|partition| {
+        partition.replicas().any(|known| known.id == replica)
+            || matches!(partition.phase, Phase::Recovering(from, _) if from == replica)
+    })
+}
+
+fn is_new_child(map: &Map, id: PartitionId) -> bool {
+    map.partition_table().values().any(|parent| parent.split.as_ref().is_some_and(|split| split.child == id))
+}
+
 async fn destroy(replicas: &Replicas, id: PartitionId, replica: ReplicaId) -> io::Result<()> {
     let destroyed = raft::destroy_stored(&replicas.raft.storage, id, replica).await;
     destroyed.inspect_err(|error| tracing::error!(partition = %id, %replica, %error, "a replica was not removed"))
@@ -46,17 +68,10 @@ async fn destroy(replicas: &Replicas, id: PartitionId, replica: ReplicaId) -> io
 
 /// Those of the `stored` replicas that no later map can give to a node.
 fn gone(map: &Map, mut stored: Vec<(PartitionId, ReplicaId)>) -> Vec<(PartitionId, ReplicaId)> {
-    let needs = |partition: &Partition, replica| {
-        partition.replicas().any(|known| known.id == replica)
-            || matches!(partition.phase, Phase::Recovering(from, _) if from == replica)
-    };
-    stored.retain(|(id, replica)| map.partition(*id).is_none_or(|partition| !needs(partition, *replica)));
-    let partitions = || map.partition_table().values();
-    let ids = || partitions().flat_map(Partition::replicas).map(|known| known.id);
+    stored.retain(|(id, replica)| !is_needed(map, *id, *replica));
+    let ids = || map.partition_table().values().flat_map(Partition::replicas).map(|known| known.id);
     stored.retain(|(id, replica)| {
-        ids().any(|known| known < *replica)
-            && ids().any(|known| known > *replica)
-            && !partitions().any(|parent| parent.split.as_ref().is_some_and(|split| split.child == *id))
+        ids().any(|known| known < *replica) && ids().any(|known| known > *replica) && !is_new_child(map, *id)
     });
     stored
 }

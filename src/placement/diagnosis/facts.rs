@@ -1,6 +1,6 @@
 //! What a node knows about the state of the cluster besides the map.
 
-use super::{kinds::Kind, progress::Progress};
+use super::{checks::Checks, kinds::Kind, progress::Progress};
 use meridian_base::key::{NodeId, PartitionId};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -87,6 +87,8 @@ pub struct NodeFacts {
     pub host: Option<BTreeMap<Kind, String>>,
     /// Its values of the [shared settings](super::SharedSetting). Empty if its release is older.
     pub settings: Vec<u64>,
+    /// The checks of its data. `None` if its release is older.
+    pub checks: Option<Checks>,
 }
 
 impl NodeFacts {
@@ -123,6 +125,7 @@ impl Default for NodeFacts {
             versions_ahead_ms: BTreeMap::new(),
             host: None,
             settings: Vec::new(),
+            checks: None,
         }
     }
 }

@@ -57,7 +57,8 @@ impl Figures {
         let present = view.map.nodes().values().filter(|node| node.standing.is_present());
         let zones = present.map(|node| node.zone.as_str()).collect::<BTreeSet<_>>().len();
         for partition in view.map.partition_table().values() {
-            for node in view.behind(partition).into_iter().filter(|node| !view.is_loading(*node)) {
+            let has_own_finding = |node: NodeId| view.is_loading(node) || view.damaged.contains(&(partition.id, node));
+            for node in view.behind(partition).into_iter().filter(|node| !has_own_finding(*node)) {
                 found.behind.entry(node).or_default().push(partition.id);
             }
             found.leaders.extend(view.working_leader(partition).map(|leader| (partition.id, leader)));

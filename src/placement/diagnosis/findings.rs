@@ -151,6 +151,9 @@ pub(super) fn repair(view: &View<'_>, stopped: &[&Partition]) -> String {
     if all.is_empty() && hung.iter().any(|node| view.has_lost_files(*node)) {
         return "See \"Lost files\" in docs/operate/host-checks.md".to_owned();
     }
+    if all.is_empty() && stopped.iter().any(|partition| !view.damaged(partition).is_empty()) {
+        return "See \"No sound majority\" in docs/operate/damage.md".to_owned();
+    }
     if all.is_empty() && !hung.is_empty() {
         return format!("Check the {} of {}", verb(hung.len(), "disk", "disks"), words::all_of(&hung));
     }

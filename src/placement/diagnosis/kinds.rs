@@ -169,6 +169,17 @@ kinds! {
     /// The versions of partitions are more than a minute ahead of the clocks.
     VersionsAhead = "versions_ahead", "operations.md#when-something-is-wrong", Warning => None;
 
+    /// Bytes of a file have changed. The node writes it again from memory. **Do not restart it before.**
+    FileDamaged = "file_damaged", "damage.md#a-damaged-file", Problem => PROBLEM;
+    /// Replicas cannot be opened, or were stopped because their rows are wrong.
+    ReplicaDamaged = "replica_damaged", "damage.md#a-damaged-replica", Problem => PROBLEM;
+    /// Replicas that still answer have different states at one log index.
+    ReplicasDiffer = "replicas_differ", "damage.md#no-sound-majority", Problem => PROBLEM;
+    /// A node has found damage three times within a week.
+    RepeatedDamage = "repeated_damage", "damage.md#repeated-damage", Warning => alert("MeridianRepeatedDamage", "0s");
+    /// A node has not checked all its data within a week.
+    CheckOverdue = "check_overdue", "damage.md#what-is-checked", Warning => None;
+
     /// Files of a data directory are gone. **Do not restart the node yet.**
     FilesLost = "files_lost", "host-checks.md#lost-files", Outage | Problem => alert("MeridianFilesLost", "0s");
     /// A node cannot check its data directory. Check the disk and the permissions. If only `LOCK` is missing, restart the node.

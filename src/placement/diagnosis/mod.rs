@@ -16,12 +16,16 @@
 //! | [`progress`] | how far a node has come with its start or its transfers |
 //! | `loading` | the findings about such nodes |
 //! | `host` | the findings about the surroundings of nodes |
+//! | `checks`, `damage` | what nodes tell of the checks of their data; the findings about that |
+//! | `rebuild` | when a damaged replica leaves its group |
 //! | `settings` | the findings about settings that differ between nodes |
 //! | `etcd` | the findings about the port of etcd's API |
 //! | `leader_zones` | why partitions are not led in the zones of their keyspaces |
 //! | `partition` | the state of one partition, and its reasons |
 
 mod causes;
+mod checks;
+mod damage;
 mod etcd;
 pub mod facts;
 pub mod figures;
@@ -32,12 +36,15 @@ mod leader_zones;
 mod loading;
 mod partition;
 pub mod progress;
+mod rebuild;
 mod settings;
 #[cfg(test)]
 mod tests;
 pub mod view;
 mod words;
 
+pub use checks::{Checks, Difference};
+pub use damage::CheckSummary;
 pub use facts::{Contact, Facts, NodeFacts};
 pub use figures::Figures;
 pub use findings::{Finding, RESTARTING_MS};
@@ -62,6 +69,8 @@ pub struct Diagnosis {
     pub findings: Vec<Finding>,
     /// The nodes that are alive, also those that only others reach.
     pub alive: BTreeSet<NodeId>,
+    /// The checks of the data.
+    pub checks: CheckSummary,
 }
 
 /// Examines the cluster as if the nodes in `lost` had failed, too.
@@ -72,6 +81,7 @@ pub fn diagnose(map: &Map, facts: &Facts, lost: &BTreeSet<NodeId>) -> Diagnosis 
     // Within a level, causes stand before their effects.
     let mut findings = host::all(&view);
     findings.extend(causes::all(&view));
+    findings.extend(damage::all(&view));
     findings.extend(loading::all(&view));
     findings.extend(findings::all(&view, &figures));
     findings.extend(etcd::watches(&view));
@@ -79,7 +89,7 @@ pub fn diagnose(map: &Map, facts: &Facts, lost: &BTreeSet<NodeId>) -> Diagnosis 
     findings.extend(settings::all(&view));
     findings.sort_by_key(|finding| finding.level);
     let alive = view.alive.into_iter().filter(|node| facts.contact(*node) != Contact::NotYet).collect();
-    Diagnosis { figures, findings, alive }
+    Diagnosis { figures, findings, alive, checks: CheckSummary::of(facts) }
 }
 
 impl Diagnosis {

@@ -49,6 +49,9 @@ pub fn explain(view: &View<'_>, partition: &Partition) -> Vec<String> {
     }
     found.extend(quorum(view, partition));
     found.extend(members_at_work(view, partition));
+    if view.disputed.contains(&partition.id) {
+        found.push("its replicas differ: see `meridian cluster doctor`".to_owned());
+    }
     found.extend(change(partition));
     let (wanted, planned) = (wanted(view, partition), partition.target.len());
     if partition.id != DRIVER && planned < wanted {
@@ -120,7 +123,9 @@ fn members_at_work(view: &View<'_>, partition: &Partition) -> Vec<String> {
         found.extend(view.progress(node).map(|progress| format!("{node} {progress}")));
     }
     for node in view.live(partition) {
-        if behind.contains(&node) && !view.is_loading(node) {
+        if view.damaged(partition).contains(&node) {
+            found.push(format!("its replica on {node} is damaged: see `meridian cluster doctor`"));
+        } else if behind.contains(&node) && !view.is_loading(node) {
             found.push(format!("{node} has not caught up, and cannot take over: look at the log there"));
         }
         let Some(known) = view.facts.nodes.get(&node) else { continue };

@@ -499,3 +499,36 @@ fn a_node_that_only_receives_new_replicas_leaves_the_cluster_healthy() {
     assert!(found.is_healthy());
     assert_eq!(found.changes(), ["n4 is catching up: 100 of 400 MiB, about 90 s left"]);
 }
+
+#[test]
+fn a_differing_replica_of_an_older_node_is_known_from_the_others_and_leaves_only_a_sound_majority() {
+    let state = cluster_of(3);
+    let partition = data(&state).next().unwrap();
+    let wrong = partition.replica_on(NodeId(3)).unwrap();
+    for (lost, may_leave) in [(vec![], true), (vec![2], false)] {
+        let mut facts = without(&state, &lost, 10_000);
+        let differences = vec![Difference { partition: partition.id.0, replica: Some(wrong.id.0) }];
+        on(&mut facts, 1).checks = Some(Checks { differences, ..Checks::default() });
+        let finding = found(&state, &facts).findings.into_iter().find(|one| one.kind == Kind::ReplicasDiffer).unwrap();
+        assert_eq!(finding.nodes, [NodeId(3)]);
+        let view = View::new(state.map(), &facts, &BTreeSet::new());
+        assert_eq!(view.removal_of(partition, wrong).is_some(), may_leave);
+        assert!(view.removal_of(partition, partition.replica_on(NodeId(1)).unwrap()).is_none());
+    }
+}
+
+#[test]
+fn the_age_of_the_checks_is_that_of_the_oldest_and_warns_after_a_week() {
+    let state = cluster_of(3);
+    let mut facts = facts(&state);
+    for (node, age_hours) in [(1, 1), (2, 169), (3, 167)] {
+        assert_eq!(found(&state, &facts).checks.age_ms, None);
+        on(&mut facts, node).runs_ms = 1_000 * HOUR_MS;
+        on(&mut facts, node).checks =
+            Some(Checks { whole_at_ms: Some((1_000 - age_hours) * HOUR_MS), ..Checks::default() });
+    }
+    let found = found(&state, &facts);
+    assert_eq!(found.checks.age_ms, Some(169 * HOUR_MS));
+    let findings = Vec::from_iter(found.findings.into_iter().map(|one| (one.kind, one.nodes)));
+    assert_eq!(findings, [(Kind::CheckOverdue, vec![NodeId(2)])]);
+}

@@ -51,6 +51,10 @@ pub struct View<'a> {
     pub(super) full_links: Vec<(NodeId, NodeId)>,
     /// For each group, the members that have not caught up.
     behind: BTreeMap<PartitionId, BTreeSet<NodeId>>,
+    /// The replicas that do not run, or that differ from a majority. They also count as behind.
+    pub(super) damaged: BTreeSet<(PartitionId, NodeId)>,
+    /// The partitions whose replicas differ, and of which no majority agrees.
+    pub disputed: BTreeSet<PartitionId>,
 }
 
 impl<'a> View<'a> {
@@ -70,9 +74,21 @@ impl<'a> View<'a> {
         let hung = hung.map(|(id, _)| *id).collect();
         let links = live().flat_map(|(from, known)| known.full_links.iter().map(|to| (*from, *to)));
         let full_links = links.filter(|(_, to)| alive.contains(to)).collect();
-        let mut view = Self { map, facts, alive, silent, disconnected, hung, full_links, behind };
+        let mut view = Self {
+            map,
+            facts,
+            alive,
+            silent,
+            disconnected,
+            hung,
+            full_links,
+            behind,
+            damaged: BTreeSet::new(),
+            disputed: BTreeSet::new(),
+        };
         view.count_slow_quorums();
         view.count_unready();
+        view.count_damaged();
         view
     }
 
@@ -85,6 +101,31 @@ impl<'a> View<'a> {
                 self.behind.entry(id).or_default().insert(*node);
             }
         }
+    }
+
+    fn count_damaged(&mut self) {
+        for (node, checks) in self.facts.nodes.iter().filter_map(|(id, known)| Some((*id, known.checks.as_ref()?))) {
+            self.damaged.extend(checks.stopped.iter().map(|id| (PartitionId(*id), node)));
+            for difference in &checks.differences {
+                let Some(partition) = self.map.partition(PartitionId(difference.partition)) else { continue };
+                let differing = partition.replicas().find(|replica| Some(replica.id.0) == difference.replica);
+                self.damaged.extend(differing.map(|replica| (partition.id, replica.node)));
+                self.disputed.extend(difference.replica.is_none().then_some(partition.id));
+            }
+        }
+        for (id, node) in &self.damaged {
+            self.behind.entry(*id).or_default().insert(*node);
+        }
+    }
+
+    /// The nodes whose replicas of a partition do not run, or differ from a majority.
+    #[must_use]
+    pub fn damaged(&self, partition: &Partition) -> Vec<NodeId> {
+        partition
+            .replicas()
+            .map(|replica| replica.node)
+            .filter(|node| self.damaged.contains(&(partition.id, *node)))
+            .collect()
     }
 
     /// How far a node has come, while it starts or receives replicas.

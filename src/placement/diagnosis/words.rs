@@ -47,7 +47,7 @@ pub(super) fn count(number: usize) -> String {
 pub fn time(ms: u64) -> String {
     let units = [(86_400_000, "days"), (3_600_000, "h"), (60_000, "min"), (1_000, "s")];
     let unit = units.into_iter().find(|(unit, _)| ms >= 2 * unit);
-    unit.map_or_else(|| format!("{ms} ms"), |(unit, name)| format!("{} {name}", (ms + unit / 2) / unit))
+    unit.map_or_else(|| format!("{ms} ms"), |(unit, name)| format!("{} {name}", ms.saturating_add(unit / 2) / unit))
 }
 
 #[cfg(test)]

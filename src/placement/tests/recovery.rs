@@ -48,15 +48,15 @@ fn the_survivor_has_the_longest_log_or_is_on_the_chosen_node() {
         let holds = |replica: Replica, (term, index)| (replica.node, held(replica, term, index));
         BTreeMap::from([holds(one, one_holds), holds(two, two_holds)])
     };
-    let chosen = |replies, from| choose_survivor(&partition, &replies, from).expect("two are left").survivor;
+    let chosen = |replies, from| choose_survivor(&partition, &replies, from, &[]).expect("two are left").survivor;
     assert_eq!(chosen(replies((4, 17), (4, 18)), None), two);
     assert_eq!(chosen(replies((5, 3), (4, 18)), None), one, "the later term counts more than the longer log");
     assert_eq!(chosen(replies((5, 3), (4, 18)), Some(two.node)), two);
-    let elsewhere = why(choose_survivor(&partition, &replies((1, 1), (1, 1)), Some(NodeId(99))));
+    let elsewhere = why(choose_survivor(&partition, &replies((1, 1), (1, 1)), Some(NodeId(99)), &[]));
     assert!(elsewhere.contains("n99") && elsewhere.contains(&one.node.to_string()), "{elsewhere}");
     let mut late = replies((1, 1), (1, 1));
     late.get_mut(&one.node).and_then(|reply| reply.held.as_mut()).expect("held").term = 40;
-    assert_eq!(choose_survivor(&partition, &late, None).expect("left").term, 40, "the latest of all terms");
+    assert_eq!(choose_survivor(&partition, &late, None, &[]).expect("left").term, 40, "the latest of all terms");
 }
 
 #[test]
@@ -64,10 +64,10 @@ fn a_partition_that_may_have_a_quorum_or_has_no_replica_left_is_not_recovered() 
     let (_, partition) = whole();
     let [one, two, three] = partition.members[..] else { panic!("{partition:?}") };
     let alone = BTreeMap::from([(one.node, held(one, 1, 1))]);
-    assert!(choose_survivor(&partition, &alone, None).is_ok());
+    assert!(choose_survivor(&partition, &alone, None, &[]).is_ok());
     let two_answer = BTreeMap::from([(one.node, held(one, 1, 1)), (two.node, SurveyReply::default())]);
     assert!(
-        why(choose_survivor(&partition, &two_answer, None)).contains("2 of its 3 members"),
+        why(choose_survivor(&partition, &two_answer, None, &[])).contains("2 of its 3 members"),
         "it may only be starting"
     );
     for (silence, has_quorum) in [(Some(SILENT_AFTER_MS - 1), true), (Some(SILENT_AFTER_MS), false), (None, false)] {
@@ -75,15 +75,15 @@ fn a_partition_that_may_have_a_quorum_or_has_no_replica_left_is_not_recovered() 
         let hears = SurveyReply { held: None, silence_ms: BTreeMap::from([(three.node, silence)]) };
         let mut replies = alone.clone();
         replies.insert(NodeId(77), hears);
-        assert_eq!(choose_survivor(&partition, &replies, None).is_err(), has_quorum, "{silence:?}");
+        assert_eq!(choose_survivor(&partition, &replies, None, &[]).is_err(), has_quorum, "{silence:?}");
     }
     let mut leads = alone.clone();
     leads.get_mut(&one.node).and_then(|reply| reply.held.as_mut()).expect("held").confirmed = true;
-    assert!(choose_survivor(&partition, &leads, None).is_err(), "a quorum has just confirmed it");
-    assert!(why(choose_survivor(&partition, &BTreeMap::new(), None)).contains("with its data directory"));
+    assert!(choose_survivor(&partition, &leads, None, &[]).is_err(), "a quorum has just confirmed it");
+    assert!(why(choose_survivor(&partition, &BTreeMap::new(), None, &[])).contains("with its data directory"));
     let other = Replica { id: ReplicaId(99), ..one };
     let incarnation = BTreeMap::from([(one.node, held(other, 1, 1))]);
-    assert!(choose_survivor(&partition, &incarnation, None).is_err(), "an older replica of the partition");
+    assert!(choose_survivor(&partition, &incarnation, None, &[]).is_err(), "an older replica of the partition");
 }
 
 #[test]
@@ -94,12 +94,12 @@ fn neither_the_driver_nor_a_partition_that_is_being_split_is_recovered() {
     let driver = state.map().driver().expect("there").clone();
     let recover = Command::RecoverPartition(asked(&driver, driver.members[0]));
     assert!(matches!(changes_nothing(&mut state, recover), Err(Refusal::RecoverImpossible { .. })));
-    assert!(why(choose_survivor(&driver, &alone, None)).contains("placement driver"));
+    assert!(why(choose_survivor(&driver, &alone, None, &[])).contains("placement driver"));
     let at = Bytes::from_static(&[0, 0, 0, 0, 0, 0, 0, 9]);
     let split = Command::StartSplit { partition: partition.id, bounds: partition.epoch.bounds, at };
     state.apply(split).expect("the partition is stable");
     let splitting = state.map().partition(partition.id).expect("there").clone();
-    assert!(why(choose_survivor(&splitting, &alone, None)).contains("being split"));
+    assert!(why(choose_survivor(&splitting, &alone, None, &[])).contains("being split"));
     let recover = Command::RecoverPartition(asked(&splitting, one));
     assert!(matches!(changes_nothing(&mut state, recover), Err(Refusal::RecoverImpossible { .. })));
 }

@@ -46,7 +46,8 @@ pub(crate) fn open(
         let had_wildcard = data.is_some_and(|data| data.join(WILDCARDS_FILE).exists());
         certificates.accept_wildcards(had_wildcard || config.tls_accept_wildcards);
     }
-    let has_map = data.map(DataDir::map).transpose()?.flatten().is_some();
+    // The start deals with a map that cannot be read.
+    let has_map = data.is_some_and(|data| matches!(data.map(), Ok(Some(_))));
     let requires_tls = certificates.is_some() && !has_map;
     Ok(Arc::new(Security::new(certificates, requires_tls)))
 }

@@ -39,7 +39,7 @@ pub(crate) fn need_of(path: &str) -> Option<Need> {
             "SplitPartition" | "MergePartition" | "RecoverPartition" | "SetReplicas" | "PurgeKeyspace" => {
                 Need::SomeAdmin
             }
-            "SetNodeStanding" | "ReplaceNode" | "RaiseFeatureLevel" => Need::Everything,
+            "SetNodeStanding" | "ReplaceNode" | "RaiseFeatureLevel" | "VerifyCluster" => Need::Everything,
             "RequireTls" | "ListUsers" | "SetUser" | "SetQuota" | "RecoverCluster" => Need::Everything,
             "ListEtcdStores" | "ReportBackup" => Need::User,
             "AdvanceEtcdStore" | "ImportEtcd" | "ReportRestore" | "SetLeaderZones" => Need::SomeAdmin,

@@ -16,6 +16,7 @@ pub(crate) mod restores;
 pub(crate) mod standing;
 pub(crate) mod upgrade;
 pub(crate) mod users;
+mod verify;
 
 use super::{
     Process,
@@ -108,6 +109,9 @@ impl AdminService {
             backup_targets: backups::targets(&map, sender, node.now_ms()),
             lacks_only_rows: found.lacks_only_rows(),
             findings: found.findings.iter().map(findings::to_pb).collect(),
+            check_age_ms: found.checks.age_ms,
+            repairs: found.checks.repairs,
+            last_repairs: found.checks.last_repairs,
         }
     }
 
@@ -589,5 +593,6 @@ impl Admin for AdminService {
         report_backup(v1::ReportBackupRequest) -> v1::ReportBackupReply,
         report_restore(v1::ReportRestoreRequest) -> v1::ReportRestoreReply,
         import_etcd(v1::ImportEtcdRequest) -> v1::ImportEtcdReply,
+        verify_cluster(v1::VerifyClusterRequest) -> v1::VerifyClusterReply,
     }
 }

@@ -56,7 +56,11 @@ impl Process {
             return Ok(reply);
         }
         self.ensure_dead(node, known).await?;
-        let blockers = blockers(&map, id, |other| node.liveness().is_alive(other));
+        let facts = meridian_node::node_facts(node, &map);
+        let view = placement::diagnosis::View::new(&map, &facts, &Default::default());
+        let blockers = blockers(&map, id, |partition, other| {
+            node.liveness().is_alive(other) && !view.damaged(partition).contains(&other)
+        });
         if request.dry_run {
             reply.refused = blockers;
             return Ok(reply);
@@ -172,11 +176,11 @@ fn successor(map: &Map, replaced: &placement::Node) -> Option<NodeId> {
 
 /// The partitions that could lose data if the data of the node `id` is lost: without this node, they have no quorum of
 /// live members.
-fn blockers(map: &Map, id: NodeId, is_alive: impl Fn(NodeId) -> bool) -> Vec<v1::NodeBlocker> {
+fn blockers(map: &Map, id: NodeId, works: impl Fn(&placement::Partition, NodeId) -> bool) -> Vec<v1::NodeBlocker> {
     let mut blockers = Vec::new();
     for partition in map.partition_table().values() {
         let members: Vec<NodeId> = partition.members.iter().map(|member| member.node).collect();
-        let live = members.iter().filter(|member| **member != id && is_alive(**member)).count();
+        let live = members.iter().filter(|member| **member != id && works(partition, **member)).count();
         let quorum = members.len() / 2 + 1;
         if !members.contains(&id) || live >= quorum || blockers.len() >= BLOCKERS_MAX {
             continue;

@@ -85,6 +85,7 @@ impl View {
         let figures = history.nodes.iter().filter(|_| has_figures);
         let mut overview = overview((process, node), &map, &seen, &found, figures);
         overview["backup"] = backup(&map, sender, node.now_ms());
+        overview["checks"] = checks(&found.checks);
         overview["events"] = json!(history.node_events.list);
         overview["consoles"] = consoles(history);
         let hash = hash_of(&overview.to_string());
@@ -302,6 +303,12 @@ fn overview<'a>(
         "has_switches": process.switches.get().is_some(), "needs_token": needs_token,
         "nodes": nodes.collect::<Vec<_>>(), "keyspaces": keyspaces.collect::<Vec<_>>(),
     })
+}
+
+/// The age is rounded up to minutes, so that the overview is not sent again each second.
+fn checks(all: &meridian_placement::diagnosis::CheckSummary) -> Value {
+    let minutes = all.age_ms.map(|ms| ms / 60_000 + 1);
+    json!({ "minutes": minutes, "repairs": all.repairs, "last_repairs": all.last_repairs })
 }
 
 fn backup(map: &Map, sender: &Sender, now_ms: u64) -> Value {

@@ -75,7 +75,14 @@ impl Process {
         let data = if self.data.is_some() { self.config.data.display().to_string() } else { "in memory".to_owned() };
         tracing::info!(release = meridian_base::version::of_build(), node, address = self.advertised, data, "starting");
         let Some(data) = &self.data else { return Ok(()) };
-        let map = saved_map(data, &identity)?;
+        let map = match data.map() {
+            // A founder without a map would form its cluster again if nobody admitted it.
+            Err(error @ DataDirError::Damaged { .. }) if !identity.founder && !self.addresses_to_join().is_empty() => {
+                tracing::error!(%error, "the map is fetched from the nodes in `join`");
+                Map::default()
+            }
+            _ => saved_map(data, &identity)?,
+        };
         map.feature_level().ensure_known().map_err(StartError::Refused)?;
         if map.version() > 0 {
             self.security.set_requires_tls(map.requires_tls());

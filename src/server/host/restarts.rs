@@ -43,7 +43,9 @@ fn note_start(data: &DataDir, now_ms: u64) -> Vec<u64> {
         tracing::warn!("the last process did not stop cleanly: it was killed, or its machine has failed");
     }
     let [top, ..] = data.folders();
-    if let Err(error) = top.reserve.replace_file(&path, json!({ "starts_ms": starts_ms }).to_string().as_bytes()) {
+    if let Err(error) =
+        data.small_files().replace(&path, &top.reserve, json!({ "starts_ms": starts_ms }).to_string().as_bytes())
+    {
         tracing::warn!(%error, "{FILE} was not written");
     }
     starts_ms

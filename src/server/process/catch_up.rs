@@ -145,6 +145,11 @@ pub(crate) fn check_inherited(node: &Node) -> Result<(), String> {
     check_none("replicas of the replaced node that are not here yet", &node::inherited(node))
 }
 
+/// Checks that the damaged replicas which a node has given up have successors. The error names the others.
+pub(crate) fn check_rebuilt(node: &Node) -> Result<(), String> {
+    check_none("damaged replicas that are being rebuilt", &node::being_rebuilt(node))
+}
+
 fn check_none(what: &str, partitions: &[PartitionId]) -> Result<(), String> {
     if partitions.is_empty() {
         return Ok(());

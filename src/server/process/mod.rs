@@ -291,11 +291,13 @@ impl Process {
             busy_cores: (cores() / 2.0).min(BUSY_CORES_MAX),
             planner: PlannerSettings { down_after, split_bytes, merge_after },
             scale: node::Scale::default(),
+            verify: self.config.verify,
             start: node::Start { cores: cores() as usize, scanned_bytes: self.scan.done_bytes() },
             disk: syncs.clone().zip(self.data.as_ref()).map(|(syncs, data)| self.disk(syncs, data)),
         };
         let node = Node::start(parts);
         node.set_label(&self.config.name, releases::OWN_RELEASE);
+        node.ask_older_nodes_by(self.older_digests());
         env::spawn(Arc::clone(&self.changes).follow_maps(Arc::clone(node.routing())));
         let responder = Responder::start(Arc::clone(&node), Arc::clone(&self.limits), self.deadline_default);
         responder.etcd().describe(&self.config.name, self.etcd_urls());
@@ -413,6 +415,7 @@ impl Process {
             syncs,
             folders: data.folders().clone(),
             inventory: Arc::clone(data.inventory()),
+            small_files: Arc::clone(data.small_files()),
             bytes_max: self.config.budgets.disk_bytes_max,
             control: self.control.clone(),
         }

@@ -5,19 +5,22 @@
 //! sends them to nodes that join. So the name of a dead node is still known.
 
 use meridian_base::key::NodeId;
-use meridian_node::{config::is_node_name, identity::DataDir};
+use meridian_node::{
+    config::is_node_name,
+    identity::{DataDir, Folder, small_files::SmallFiles},
+};
 use meridian_placement::limits::NODES_MAX;
 use meridian_proto::internal::NodeName;
 use parking_lot::Mutex;
-use std::{collections::BTreeMap, fs, io, path::PathBuf};
+use std::{collections::BTreeMap, io, sync::Arc};
 
 /// File in the data directory. It holds a JSON object with a name for each node id.
 const NAMES_FILE: &str = "names.json";
 
 /// The names that this node knows.
 pub(crate) struct Names {
-    /// The file. `None`: the node has no data directory, and forgets the names when it stops.
-    file: Option<PathBuf>,
+    /// `None`: the node has no data directory, and forgets the names when it stops.
+    place: Option<(Folder, Arc<SmallFiles>)>,
     known: Mutex<BTreeMap<u64, String>>,
 }
 
@@ -25,20 +28,17 @@ impl Names {
     /// Reads the names from the data directory. If the file cannot be read, the node begins without names, and learns
     /// those of all nodes that connect to it.
     pub(crate) fn open(data: Option<&DataDir>) -> Self {
-        let file = data.map(|data| data.join(NAMES_FILE));
-        let read = |path: &PathBuf| -> io::Result<BTreeMap<u64, String>> {
-            match fs::read(path) {
-                Ok(bytes) => Ok(serde_json::from_slice(&bytes)?),
-                Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(BTreeMap::new()),
-                Err(error) => Err(error),
-            }
+        let place = data.map(|data| (data.folders()[0].clone(), Arc::clone(data.small_files())));
+        let read = |(folder, files): &(Folder, Arc<SmallFiles>)| -> io::Result<BTreeMap<u64, String>> {
+            let bytes = files.read(&folder.path.join(NAMES_FILE), &folder.reserve)?;
+            Ok(bytes.map(|bytes| serde_json::from_slice(&bytes)).transpose()?.unwrap_or_default())
         };
-        let kept = file.as_ref().map_or_else(|| Ok(BTreeMap::new()), read);
+        let kept = place.as_ref().map_or_else(|| Ok(BTreeMap::new()), read);
         let known = kept.unwrap_or_else(|error| {
             tracing::warn!(%error, file = NAMES_FILE, "the names of other nodes cannot be read; they are learned anew");
             BTreeMap::new()
         });
-        Self { file, known: Mutex::new(known) }
+        Self { place, known: Mutex::new(known) }
     }
 
     /// Notes the name that a node has sent. An empty name means that it has none.
@@ -88,13 +88,9 @@ impl Names {
 
     /// Writes the file again. It is small, and only written when a name changes.
     fn keep(&self, known: &BTreeMap<u64, String>) {
-        let Some(file) = &self.file else { return };
-        let write = || -> io::Result<()> {
-            let temporary = file.with_extension("json.tmp");
-            fs::write(&temporary, serde_json::to_vec_pretty(known)?)?;
-            fs::rename(&temporary, file)
-        };
-        if let Err(error) = write() {
+        let Some((folder, files)) = &self.place else { return };
+        let bytes = serde_json::to_vec_pretty(known).expect("names are plain data");
+        if let Err(error) = files.replace_unsynced(&folder.path.join(NAMES_FILE), &folder.reserve, &bytes) {
             tracing::warn!(%error, file = NAMES_FILE, "the names of nodes cannot be kept");
         }
     }
@@ -124,7 +120,9 @@ mod tests {
         joined.learn_missing(&again.all());
         joined.learn_missing(&[NodeName { node: 6, name: "oslo".into() }]);
         assert_eq!([3, 6].map(|id| joined.of(id)), ["berlin", "rome"], "the name that the node itself has sent stays");
-        fs::write(data.join(NAMES_FILE), "{").unwrap();
+        std::fs::write(data.join(NAMES_FILE), "{").unwrap();
+        drop(data);
+        let data = DataDir::open(dir.path()).unwrap();
         assert_eq!(Names::open(Some(&data)).of(3), "", "a damaged file stops nothing");
     }
 }

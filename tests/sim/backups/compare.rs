@@ -5,6 +5,7 @@
 //! history has ended, or if a recovery has changed the past since.
 
 use super::{Backups, source::shape_of};
+use crate::features::damage;
 use bytes::Bytes;
 use meridian_backup::{
     BackupError, Cluster as _, Manifest, Missing, Rows, SavedKeyspace, SavedQuota, Shape, Timeline, Wanted,
@@ -23,8 +24,10 @@ use tokio::time::Instant;
 /// The key, the value, the version and the lease of a row. Its end can move without a new version.
 type Row = (Bytes, Bytes, Version, u64);
 
-fn plain(row: v1::Row) -> Row {
-    (row.key, row.value, row.version, row.lease)
+fn plain(keyspace: &str, row: v1::Row) -> Row {
+    // There, the backup or the scan may read a value that the plan has changed in one replica.
+    let value = if keyspace == damage::KEYSPACE { Bytes::new() } else { row.value };
+    (row.key, value, row.version, row.lease)
 }
 
 impl Backups {
@@ -77,7 +80,7 @@ impl Backups {
         let (mut reader, mut rows) = (Rows::new(&self.target, None, saved, Span::all()), BTreeSet::new());
         loop {
             match reader.next().await {
-                Ok(Some(more)) => rows.extend(more.into_iter().map(plain)),
+                Ok(Some(more)) => rows.extend(more.into_iter().map(|row| plain(&saved.shape.name, row))),
                 Ok(None) => return Some(rows),
                 // A backup has seen other keyspaces or partitions than the follower, which notices that in its next round.
                 Err(error) if error.to_string().contains("was not followed") => return None,
@@ -95,7 +98,7 @@ impl Backups {
         let mut scan = v1::ScanRequest { keyspace: name.clone(), options, ..Default::default() };
         loop {
             let Ok(Answer::Scan(page)) = self.source.execute(Op::Scan(scan.clone())).await else { return None };
-            rows.extend(page.rows.into_iter().map(plain));
+            rows.extend(page.rows.into_iter().map(|row| plain(name, row)));
             scan.page_token = page.next_page_token;
             if scan.page_token.is_empty() {
                 break;

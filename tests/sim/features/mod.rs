@@ -11,6 +11,7 @@
 //! | `endings` | `endings` | a lock that nobody holds becomes free, and a call that has ended sends no write |
 //! | `counters` | `coordination` | the first increment starts the TTL, and later ones keep it |
 //! | `recovery` | `recovered` | a recovery loses only writes that the chosen replica lacked |
+//! | `damage` | `damaged`, and the files of all | flipped bits and changed rows are found and repaired, and lose no write |
 //! | `etcd` | `_etcd`, `_etcd.a`, `_etcd.b` | replies and events agree with a model |
 //! | `etcd_locks` | `_etcd.locks` | a lock has one holder, and a cancelled call leaves no key |
 //! | `waiting_calls` | `_etcd.waits` | a lock has one holder, also if calls wait while the feature level rises |
@@ -21,6 +22,7 @@
 
 mod context;
 mod counters;
+pub(crate) mod damage;
 mod endings;
 pub(crate) mod etcd;
 mod etcd_again;
@@ -54,7 +56,7 @@ use tokio::task::JoinHandle;
 const SHARE: f64 = 0.25;
 
 /// Each of these must have happened in many runs together.
-pub(crate) const COUNTED: [&str; 27] = [
+pub(crate) const COUNTED: [&str; 32] = [
     "ttl/expired",
     "ttl/not-expired",
     "quota/refused",
@@ -72,6 +74,11 @@ pub(crate) const COUNTED: [&str; 27] = [
     "counters/kept",
     "recovery/done",
     "recovery/lost-writes",
+    "damage/log",
+    "damage/snapshot",
+    "damage/memory",
+    "damage/state",
+    "damage/outvoted",
     "etcd/swaps",
     "etcd/judged",
     "etcd-locks/taken",
@@ -98,6 +105,8 @@ pub(crate) struct Features {
     /// Locks and puts of the client library whose calls are cancelled, or lose their answers.
     pub(crate) endings: bool,
     pub(crate) recovery: bool,
+    /// Flipped bits in files, and changed rows.
+    pub(crate) damage: bool,
     pub(crate) etcd: bool,
     /// With `etcd`: whether there are two named stores too, whose replicas are moved.
     pub(crate) named_stores: bool,
@@ -116,7 +125,7 @@ pub(crate) struct Features {
 
 impl Features {
     /// The ways to make a plan smaller.
-    pub(crate) const REMOVALS: [fn(&mut Self); 14] = [
+    pub(crate) const REMOVALS: [fn(&mut Self); 15] = [
         |features| features.ttl = false,
         |features| features.quota = false,
         |features| features.ordered_watch = false,
@@ -124,6 +133,7 @@ impl Features {
         |features| features.coordination = false,
         |features| features.endings = false,
         |features| features.recovery = false,
+        |features| features.damage = false,
         |features| features.etcd = false,
         |features| features.named_stores = false,
         |features| features.etcd_locks = false,
@@ -147,6 +157,7 @@ impl Features {
             coordination: waiting_calls || has("coordination", SHARE),
             endings: has("endings", SHARE),
             recovery: has("recovery", SHARE),
+            damage: has("damage", 1.5 * SHARE),
             etcd: has_latest_level && has("etcd", 2.0 * SHARE),
             named_stores: has("named stores", 0.6),
             etcd_locks: has_latest_level && has("etcd locks", 2.0 * SHARE),
@@ -173,6 +184,7 @@ pub(crate) struct Running {
     ordered: Arc<ordered::Seen>,
     mirror: Arc<mirror::Seen>,
     recovery: Arc<recovery::Rows>,
+    damage: Arc<damage::Rows>,
     etcd: Vec<Arc<etcd::Clients>>,
     etcd_locks: Arc<etcd_locks::Seen>,
     endings: Arc<endings::Seen>,
@@ -191,6 +203,7 @@ impl Running {
             ordered: Arc::default(),
             mirror: Arc::default(),
             recovery: Arc::default(),
+            damage: Arc::default(),
             etcd: Vec::new(),
             etcd_locks: Arc::default(),
             endings: Arc::default(),
@@ -206,6 +219,7 @@ impl Running {
         for (keyspace, is_used) in [
             (writes::KEYSPACE, has_transactions || features.ttl),
             (recovery::KEYSPACE, features.recovery),
+            (damage::KEYSPACE, features.damage),
             (locks::KEYSPACE, features.coordination),
             (endings::KEYSPACE, features.endings),
         ] {
@@ -245,6 +259,10 @@ impl Running {
         if features.recovery {
             this.working.push(spawn(recovery::write(context(), Arc::clone(&this.recovery))));
             this.disturbing.push(spawn(recovery::cause(context(), Arc::clone(&this.recovery))));
+        }
+        if features.damage {
+            this.working.push(spawn(damage::write(context(), Arc::clone(&this.damage))));
+            this.disturbing.push(spawn(damage::cause(context(), Arc::clone(&this.damage))));
         }
         this.start_cancelled_calls().await;
         this.start_leader_zones();
@@ -308,6 +326,9 @@ impl Running {
             if features.endings {
                 endings::judge(context, &self.endings).await;
             }
+            if features.damage {
+                damage::until_repaired(context).await;
+            }
             self.recovery.note_crashes(&context.world);
             self.check_at_rest().await;
         }
@@ -326,6 +347,9 @@ impl Running {
         }
         if self.features.etcd_locks {
             etcd_locks::check(&self.context, &self.etcd_locks).await;
+        }
+        if self.features.damage {
+            damage::check(&self.context, &self.damage).await;
         }
         if self.features.recovery {
             recovery::check(&self.context, &self.recovery).await;

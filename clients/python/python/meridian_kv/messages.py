@@ -99,6 +99,13 @@ class ClusterStatusReply:
     lacks_only_rows: bool
     #: As in `DiagnoseReply`.
     findings: list[Finding]
+    #: All nodes have checked all their data within this many milliseconds. Not set if one has not
+    #: told of a whole check.
+    check_age_ms: int | None
+    #: How often nodes have repaired damage since their starts.
+    repairs: int
+    #: The latest repair of each node that has made one within a day, for people.
+    last_repairs: list[str]
 
 
 @dataclass(frozen=True)
@@ -928,6 +935,48 @@ class ReportRestoreReply:
 
     #: Whether this request changed something.
     changed: bool
+
+
+@dataclass(frozen=True)
+class VerifyClusterReply:
+    """The state of a check."""
+
+    #: One for each node of the cluster.
+    nodes: list[VerifiedNode]
+
+
+@dataclass(frozen=True)
+class VerifiedNode:
+    """How far one node has come with a check, and what it has found."""
+
+    #: Its id.
+    node: int
+    #: Whether its checks have ended. Repairs may go on.
+    is_done: bool
+    #: The bytes of files and rows that it has checked.
+    done_bytes: int
+    #: About how many it has.
+    due_bytes: int
+    #: The replicas that it has compared with the others.
+    replicas: int
+    #: The damage that it has, or has had during the check: at most 100 cases.
+    damage: list[Damage]
+    #: What it has left out and why, for people.
+    unchecked: list[str]
+    #: Whether it may repair damage now.
+    may_repair: bool
+
+
+@dataclass(frozen=True)
+class Damage:
+    """One case of damage."""
+
+    #: `log`, `snapshot`, `file` or `replica`. Later releases may add others.
+    kind: str
+    #: The file and the offset, or the partition and the cause, for people.
+    what: str
+    #: Whether it is over.
+    is_repaired: bool
 
 
 @dataclass(frozen=True)

@@ -244,6 +244,12 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} is killed or crashes again and again"
           description: See "Unclean starts" in docs/operate/host-checks.md.
+      - alert: MeridianRepeatedDamage
+        expr: max(meridian_findings{kind="repeated_damage"}) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: A machine damages data again and again
+          description: "`meridian cluster doctor` names it. See docs/operate/damage.md."
       - alert: MeridianMemoryLimit
         expr: meridian_host_fault{kind="memory_limit"} == 1
         for: 5m

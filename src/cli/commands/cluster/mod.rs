@@ -2,6 +2,7 @@
 
 pub mod recover;
 pub mod upgrade;
+pub mod verify;
 
 use crate::{
     failure::Failure,
@@ -12,7 +13,8 @@ use crate::{
     row_end::utc_text,
 };
 use clap::{Args, Subcommand};
-use meridian_placement::diagnosis::{Kind, Level};
+use meridian_base::words::counted;
+use meridian_placement::diagnosis::{Kind, Level, duration_text};
 use meridian_proto::v1;
 use serde_json::{Value, json};
 use upgrade::Upgrade;
@@ -35,6 +37,8 @@ pub enum Command {
     Status,
     /// List what is wrong, or what would be wrong if certain nodes were lost
     Doctor(Doctor),
+    /// Check all files and rows now, and compare the replicas; exit code 9 for damage, 8 if something was left out
+    Verify(verify::Verify),
     /// Let the cluster use everything that a newer release has, after all nodes run it; no node can go back afterwards
     Upgrade(Upgrade),
     /// Refuse connections without TLS from now on; this cannot be undone
@@ -83,6 +87,7 @@ pub async fn run(command: &Command, options: &Options, output: &mut Output) -> R
     match command {
         Command::Status => status(&remote, output).await,
         Command::Doctor(args) => doctor(args, &remote, output).await,
+        Command::Verify(args) => verify::run(args, &remote, output).await,
         Command::Upgrade(args) => upgrade::run(args, &remote, output).await,
         Command::Encrypt(args) => encrypt(args, &remote, output).await,
         Command::Recover(args) => recover::run(args, &remote, options, output).await,
@@ -129,6 +134,7 @@ async fn status(remote: &Remote, output: &mut Output) -> Result<(), Failure> {
                 ("under-replicated", ids(&status.partitions_underreplicated, "p")),
                 ("driver", driver(&status, &names)),
                 ("newest backup", if status.backup.is_empty() { "not known" } else { &status.backup }.to_owned()),
+                ("last whole check", checks(&status)),
                 ("feature level", upgrade::level_of(&status)),
                 ("connections", if status.requires_tls { "only with TLS" } else { "also without TLS" }.to_owned()),
                 ("map version", format!("{} (as {} sees it)", status.map_version, names.label(status.node))),
@@ -144,6 +150,14 @@ async fn status(remote: &Remote, output: &mut Output) -> Result<(), Failure> {
 fn transfers(findings: &[v1::Finding]) -> Vec<String> {
     let is_transfer = |one: &&v1::Finding| one.kind == Kind::Loading.name() && one.level == Level::Change.name();
     findings.iter().filter(is_transfer).map(|one| one.text.clone()).collect()
+}
+
+/// The age of the last whole check of the data, and the number of repairs.
+fn checks(status: &v1::ClusterStatusReply) -> String {
+    let age = status
+        .check_age_ms
+        .map_or_else(|| "not yet on all nodes".to_owned(), |ms| format!("{} ago", duration_text(ms)));
+    format!("{age}; {}", counted(status.repairs, "repair"))
 }
 
 fn print_lines(kind: &str, lines: &[String], names: &Names, output: &mut Output) -> Result<(), Failure> {
@@ -191,6 +205,9 @@ fn status_json(status: &v1::ClusterStatusReply) -> Value {
         "requires_tls": status.requires_tls,
         "lacks_only_rows": status.lacks_only_rows,
         "newest_backup": time_json(status.backup_unix_ms),
+        "check_age_ms": status.check_age_ms,
+        "repairs": status.repairs,
+        "last_repairs": status.last_repairs,
         "backup_targets": status.backup_targets.iter().map(target_json).collect::<Vec<_>>(),
     })
 }
@@ -252,6 +269,9 @@ async fn doctor(args: &Doctor, remote: &Remote, output: &mut Output) -> Result<(
             "warnings": found.warnings,
             "findings": findings_json(&found.findings, &found.problems, &found.warnings),
             "newest_backup": time_json(status.backup_unix_ms),
+            "check_age_ms": status.check_age_ms,
+            "repairs": status.repairs,
+            "last_repairs": status.last_repairs,
         })),
         Format::Plain | Format::Table => {
             let names = Names::ask(remote).await;
@@ -262,6 +282,10 @@ async fn doctor(args: &Doctor, remote: &Remote, output: &mut Output) -> Result<(
             print_lines("warning", &found.warnings, &names, output)?;
             if output.format == Format::Table {
                 print_lines("transfer", &transfers(&found.findings), &names, output)?;
+            }
+            if output.format == Format::Table && (status.check_age_ms.is_some() || status.repairs > 0) {
+                output.line(&format!("last whole check: {}", checks(&status)))?;
+                print_lines("repaired", &status.last_repairs, &names, output)?;
             }
             if output.format == Format::Table && status.backup_unix_ms > 0 {
                 output.line(&format!("newest backup: {}", status.backup))?;

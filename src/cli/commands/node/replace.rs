@@ -9,8 +9,15 @@ use crate::{
 };
 use clap::Args;
 use meridian_base::words::counted;
+use meridian_env::Clock;
+use meridian_node::identity::{DataDir, DataDirError};
 use meridian_proto::v1;
 use serde_json::json;
+use std::{
+    path::{Path, PathBuf},
+    time::Duration,
+};
+use tokio::time::{Instant, sleep};
 
 /// Which node to replace.
 #[derive(Args, Debug)]
@@ -21,7 +28,14 @@ pub struct Replace {
     /// Only show whether the node can be replaced, and if not, why
     #[arg(long)]
     dry_run: bool,
+    /// The damaged data directory of that node, on this machine: its files are moved aside, so that the node can start there again
+    #[arg(long, value_name = "DIR")]
+    data: Option<PathBuf>,
 }
+
+/// How long the command waits for the data directory. A supervisor may be starting the damaged node again and again.
+const IN_USE_MAX: Duration = Duration::from_secs(10);
+const IN_USE_PAUSE: Duration = Duration::from_millis(100);
 
 /// Runs `meridian node replace`.
 ///
@@ -29,7 +43,22 @@ pub struct Replace {
 /// When the node cannot be replaced, or the cluster gives no answer.
 pub async fn run(args: &Replace, remote: &Remote, output: &mut Output) -> Result<(), Failure> {
     let (node, dry_run) = (args.node.id(remote).await?, args.dry_run);
+    let data = match &args.data {
+        Some(path) => Some(lock_directory(path, node, remote).await?),
+        None => None,
+    };
     let reply = remote.admin().replace_node(node, dry_run).await?;
+    if let Some(data) = data.filter(|_| !dry_run) {
+        let path = data.path().display().to_string();
+        data.move_aside(meridian_env::SystemClock.wall_ms()).map_err(|error| anyhow::anyhow!("{error}"))?;
+        if output.format == Format::Table {
+            output.sentence(&format!(
+                "n{node} is removed for good, and its files are in the folders named `damaged` below {path}"
+            ))?;
+            return output
+                .sentence("next: start the node again, with other nodes in `join`; it gets its replicas from them");
+        }
+    }
     match output.format {
         Format::Json => output.json(&json!({
             "node": node,
@@ -43,6 +72,31 @@ pub async fn run(args: &Replace, remote: &Remote, output: &mut Output) -> Result
         })),
         Format::Plain => output.line(&reply.address),
         Format::Table => sentences(node, dry_run, &reply).iter().try_for_each(|text| output.sentence(text)),
+    }
+}
+
+/// Locks the data directory of a stopped node. Refuses that of another node.
+async fn lock_directory(path: &Path, node: u64, remote: &Remote) -> Result<DataDir, Failure> {
+    let wrong = || {
+        Failure::Usage(format!("error: {} is not the data directory of n{node}; nothing was changed", path.display()))
+    };
+    if !path.join("identity.json").try_exists()? {
+        return Err(wrong());
+    }
+    let until = Instant::now() + IN_USE_MAX;
+    let data = loop {
+        match DataDir::open(path) {
+            Err(DataDirError::InUse(_)) if Instant::now() < until => sleep(IN_USE_PAUSE).await,
+            opened => break opened.map_err(|error| anyhow::anyhow!("{error}"))?,
+        }
+    };
+    let cluster_id = Some(remote.cluster_status().await?.cluster_id);
+    match data.identity() {
+        Ok(Some(identity)) if identity.cluster_id == cluster_id && identity.node.is_some_and(|id| id.0 == node) => {
+            Ok(data)
+        }
+        Err(DataDirError::Damaged { .. }) => Ok(data),
+        _ => Err(wrong()),
     }
 }
 

@@ -70,6 +70,10 @@ impl LoadingWatch {
         drop(opening);
         let mut lacking = node.loading.catching_up.lock().clone();
         lacking.retain(|id, entries| !unopened.contains(id) && (*entries > 0 || node.replicas.status(*id).is_none()));
+        // A damaged replica is not on its way.
+        for (id, _) in node.damage.stopped.all().into_keys() {
+            lacking.remove(&id);
+        }
         let mut new = BTreeSet::from_iter(self.added.iter().copied());
         if self.replaces_a_node {
             new.extend(health::inherited(node));

@@ -10,6 +10,14 @@ function Backup({ ms, target, is_late: isLate }) {
   return html`<p class="backup">${newest}${isLate && html` <strong class="warn">Scheduled backups have stopped or fail.</strong>`}</p>`;
 }
 
+/** The age of the last whole check of the data, and the repairs. */
+function Checks({ overview }) {
+  const { minutes, repairs, last_repairs: lastRepairs } = overview.checks;
+  const time = minutes > 120 ? `${Math.ceil(minutes / 60)} hours` : minutes > 1 ? `${minutes} minutes` : 'minute';
+  const age = minutes ? `All data was checked within the last ${time}.` : 'Not all nodes have checked their data yet.';
+  return html`<p class="checks">${age} Repairs: ${repairs}.${lastRepairs.map((line) => html` Repaired ${named(overview, line)}.`)}</p>`;
+}
+
 /** Most other nodes that are offered. */
 const OTHERS_MAX = 5;
 
@@ -39,6 +47,7 @@ export function Health({ overview, isTitle }) {
   return html`<section class=${`card health ${health.level}${isTitle ? '' : ' brief'}`} aria-live="polite">
     ${isTitle ? html`<h1>${sentence}</h1>` : html`<p>${sentence}</p>`}
     ${isTitle && html`<${Backup} ...${overview.backup} />`}
+    ${isTitle && html`<${Checks} overview=${overview} />`}
     ${health.problems.length > 0 && html`<details><summary>Details</summary><ul>${health.problems.map((line) => html`<li>${named(overview, line)}</li>`)}</ul></details>`}
   </section>`;
 }
