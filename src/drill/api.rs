@@ -80,3 +80,14 @@ pub async fn digests(access: &Access, address: &str) -> Result<Vec<ReplicaDigest
     let digests = |channel| async move { InternodeClient::new(channel).digests(DigestsRequest {}).await };
     Ok(request(access, address, PATIENCE, digests).await?.replicas)
 }
+
+/// Begins a check of all data, or asks how far it has come.
+///
+/// # Errors
+/// Why it did not answer.
+pub async fn verify(access: &Access, address: &str, run: u64) -> Result<Vec<v1::VerifiedNode>, String> {
+    let verify = |channel| async move {
+        AdminClient::new(channel).verify_cluster(v1::VerifyClusterRequest { run, repair: false }).await
+    };
+    Ok(request(access, address, PATIENCE, verify).await?.nodes)
+}

@@ -65,6 +65,7 @@ pub struct Nemesis {
     next_id: u64,
     /// New processes that are about to join in place of destroyed nodes.
     joining: Vec<Change>,
+    damage: super::faults::damage::Reports,
     /// How often each fault was installed.
     pub installed: BTreeMap<Fault, u64>,
     /// Faults that are not possible with these settings, and why.
@@ -86,6 +87,7 @@ impl Nemesis {
             replicas: settings.replicas as usize,
             next_id: 1,
             joining: Vec::new(),
+            damage: Default::default(),
             installed: BTreeMap::new(),
             skipped: BTreeMap::new(),
             failed: BTreeMap::new(),
@@ -136,6 +138,11 @@ impl Nemesis {
         }
         self.settle(cluster, round).await;
         Ok(())
+    }
+
+    /// Checks that no node has reported damage since the last flipped bits were repaired.
+    pub fn check_no_false_alarm(&mut self, cluster: &Cluster) {
+        self.violations.extend(self.damage.check_none(cluster));
     }
 
     /// Waits until the cluster is healthy, and until new processes have joined.
@@ -211,6 +218,14 @@ impl Nemesis {
         }
         if planned.fault == Fault::Replace {
             return self.replace(cluster, planned, id, victims[0]).await;
+        }
+        if planned.fault == Fault::FlipBit {
+            // A node that is still starting would refuse its damaged log.
+            if let Err(why) = cluster.wait_healthy(SETTLE_MAX).await {
+                self.fail(planned.fault, &id.into(), why);
+                return Ok(None);
+            }
+            self.check_no_false_alarm(cluster);
         }
         let effect = match install(cluster, planned.fault, victims, &mut rng).await? {
             Ok(effect) => effect,
@@ -314,6 +329,9 @@ impl Nemesis {
         }
         if over.fault == Fault::DiskNearlyFull {
             self.check_nearly_full_disk(cluster, over.effect.nodes[0]).await;
+        }
+        if over.fault == Fault::FlipBit {
+            self.violations.extend(self.damage.check_repaired(cluster, &over.effect.nodes).await);
         }
         cluster.heal(over.fault.areas())?;
         if let Some(destroyed) = over.destroyed {

@@ -145,6 +145,7 @@ async fn run_phases(settings: &Settings, progress: &watch::Sender<Progress>) -> 
     let mut keyspaces = Keyspaces::new(cluster.access.clone(), cluster.addresses().to_vec(), settings.replicas);
     Box::pin(run.main(&mut cluster, &mut nemesis, &mut strangers, &mut keyspaces)).await?;
     run.check_recovery(&mut cluster).await?;
+    nemesis.check_no_false_alarm(&cluster);
     show("checking the histories");
     let report = run.report(&mut cluster, &nemesis, &strangers, &keyspaces)?;
     for node in &mut cluster.nodes {

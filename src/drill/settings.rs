@@ -59,6 +59,8 @@ pub enum Fault {
     /// Closes the connections between the leader of a partition and all other nodes, and refuses new ones. The leader
     /// lives and has clients, but its followers see what they would see after a crash.
     ResetLeader,
+    /// Flips a bit in each kind of file, on a minority of the nodes or on all, while they run.
+    FlipBit,
     /// Kills a node, and starts it with the program of the other release: see [`Settings::beside`].
     Swap,
 }
@@ -82,7 +84,7 @@ impl Area {
 
 impl Fault {
     /// All kinds of faults, except [`Self::Swap`], which needs a second program.
-    pub const ALL: [Self; 21] = [
+    pub const ALL: [Self; 22] = [
         Self::Kill,
         Self::Pause,
         Self::Partition,
@@ -104,6 +106,7 @@ impl Fault {
         Self::SlowLinks,
         Self::SlowDisks,
         Self::ResetLeader,
+        Self::FlipBit,
     ];
 
     /// The name on the command line and in histories.
@@ -131,6 +134,7 @@ impl Fault {
             Self::SlowLinks => "slow-links",
             Self::SlowDisks => "slow-disks",
             Self::ResetLeader => "reset-leader",
+            Self::FlipBit => "flip-bit",
             Self::Swap => "swap",
         }
     }
@@ -168,6 +172,8 @@ impl Fault {
             // The node must run, so that it can say that its disk is full.
             Self::DiskNearlyFull => &[Area::Processes, Area::Internals],
             Self::PowerLoss => &[Area::Processes, Area::Internals],
+            // A node that is killed before it has repaired its log needs an operator.
+            Self::FlipBit => Area::ALL,
             Self::Split | Self::Merge | Self::Drain => &[],
         }
     }
@@ -176,7 +182,10 @@ impl Fault {
     #[must_use]
     pub const fn disables_nodes(self) -> bool {
         !(self.is_admin_request()
-            || matches!(self, Self::Clock | Self::Ring | Self::RestartAll | Self::SlowLinks | Self::SlowDisks))
+            || matches!(
+                self,
+                Self::Clock | Self::Ring | Self::RestartAll | Self::FlipBit | Self::SlowLinks | Self::SlowDisks
+            ))
     }
 
     /// Whether the affected nodes fall so far behind that they need snapshots.
@@ -402,7 +411,7 @@ mod tests {
         let alone = Fault::ALL
             .into_iter()
             .filter(|fault| !Fault::ALL.into_iter().filter(is_harmful).any(|other| fault.may_overlap(other)));
-        assert_eq!(alone.collect::<Vec<_>>(), [Fault::DiskFull, Fault::Replace]);
+        assert_eq!(alone.collect::<Vec<_>>(), [Fault::DiskFull, Fault::Replace, Fault::FlipBit]);
     }
 
     #[test]

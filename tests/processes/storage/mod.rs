@@ -3,6 +3,7 @@
 //! | module | tests |
 //! |---|---|
 //! | `crash` | acknowledged writes survive kill -9 |
+//! | `damage` | flipped bits in files are named and repaired |
 //! | `disk` | the log does not grow without limit; a full disk refuses writes |
 //! | `durable` | files are private, and a node works although its output cannot be written |
 //! | `host` | nodes notice lost files, a lack of descriptors, and faults of certificates |
@@ -14,6 +15,7 @@
 
 mod backups;
 mod crash;
+mod damage;
 mod disk;
 mod durable;
 pub(super) mod host;

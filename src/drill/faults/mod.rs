@@ -1,6 +1,8 @@
 //! Installs single faults: signals to processes, orders to their disks and clocks, and modes of the network.
 //! [`super::nemesis`] decides when, and heals them.
 
+pub(crate) mod damage;
+
 use super::{Error, cluster::Cluster, proxy::Mode, settings::Fault};
 use meridian_faults::Disk;
 use rand::{
@@ -80,6 +82,7 @@ pub(super) async fn install(
         Fault::SlowLinks => slow_down_links(cluster, all, rng),
         Fault::SlowDisks => Ok(slow_down_disks(cluster, all, rng)?),
         Fault::Stall => Ok(stall(cluster, victims[0], rng)?),
+        Fault::FlipBit => flip_bits(cluster, victims.len(), rng)?,
         Fault::Clock => Ok(change_clocks(cluster, rng)?),
         Fault::Split | Fault::Merge | Fault::Drain | Fault::Replace => {
             Err("this has to be requested from the cluster".to_owned())
@@ -111,6 +114,21 @@ pub(super) fn lose(cluster: &mut Cluster, victim: usize) -> Result<Effect, Error
 fn effect(cluster: &Cluster, nodes: Vec<usize>, what: &str) -> Effect {
     let names: Vec<&str> = nodes.iter().map(|index| cluster.nodes[*index].name.as_str()).collect();
     Effect { what: format!("{what} {}", names.join(", ")), outage: nodes.len() == cluster.nodes.len(), nodes }
+}
+
+/// Damages the files of this many nodes, or of all. The other release may not repair its files, so its nodes are left out.
+fn flip_bits(cluster: &Cluster, count: usize, rng: &mut StdRng) -> Result<Result<Effect, Skipped>, Error> {
+    let mut victims: Vec<usize> =
+        (0..cluster.nodes.len()).filter(|index| !cluster.nodes[*index].command.runs_beside).collect();
+    if victims.is_empty() {
+        return Ok(Err("all nodes run the other release".to_owned()));
+    }
+    victims.shuffle(rng);
+    if rng.random_bool(0.5) {
+        victims.truncate(count);
+    }
+    victims.iter().try_for_each(|index| damage::flip_bits(&cluster.nodes[*index].data, rng))?;
+    Ok(Ok(Effect { outage: false, ..effect(cluster, victims, "bits flipped in the files of") }))
 }
 
 fn kill(cluster: &mut Cluster, victims: Vec<usize>, what: &str) -> Result<Effect, Error> {
