@@ -882,7 +882,7 @@ pub struct DeleteRangeRequest {
     /// Makes it safe to repeat the request.
     #[prost(message, optional, tag = "3")]
     pub session: ::core::option::Option<WriteSession>,
-    /// Deletes all keys that begin with these bytes. Set either this or `range`. Empty: no prefix. Nodes before release 0.4
+    /// Deletes only keys that begin with these bytes, as in `ScanRequest.prefix`. Nodes before release 0.4
     /// ignore this field and delete all rows, so finish the upgrade before you use it.
     #[prost(bytes = "bytes", tag = "4")]
     pub prefix: ::prost::bytes::Bytes,
@@ -913,7 +913,8 @@ pub struct ScanRequest {
     /// same key, the range is empty unless both are inclusive.
     #[prost(message, optional, tag = "2")]
     pub range: ::core::option::Option<KeyRange>,
-    /// Reads all keys that begin with these bytes. Set either this or `range`. Empty: no prefix.
+    /// Reads only keys that begin with these bytes. Empty: no prefix. With `range`, a key must satisfy both, and there may be
+    /// no such key. Nodes before release 0.6 refuse a prefix with bounds.
     #[prost(bytes = "bytes", tag = "3")]
     pub prefix: ::prost::bytes::Bytes,
     /// Order of the rows.
@@ -957,6 +958,22 @@ pub struct ScanRequest {
     /// and says so in `ReadInfo.at`.
     #[prost(fixed64, optional, tag = "15")]
     pub since: ::core::option::Option<u64>,
+    /// Skips this many rows, in the order of the scan. Beyond the last row there are no rows, and no error. An ordered keyspace
+    /// finds the position without reading the rows before it. A hashed keyspace reads their keys, and refuses more than 10,000.
+    /// It is ignored with a `page_token`, so later pages may leave it out.
+    ///
+    /// It excludes `delimiter`, `with_checks`, `since` and SKIP. Needs feature level 6. Nodes before release 0.6 ignore it: check
+    /// `ListEndpointsReply.feature_level` first.
+    #[prost(uint64, tag = "16")]
+    pub offset: u64,
+    /// Returns only the first row of each group, in the order of the scan. Keys are a group if they agree up to and with the
+    /// first delimiter after `prefix`. A key without one is a group by itself. With `keys_only`, each key ends after that
+    /// delimiter, except in the answer to a request with a `Route`. `range` selects the rows before they are grouped, and `limit`
+    /// counts groups. Empty: no groups.
+    ///
+    /// It excludes `offset`, `with_checks`, `since` and integer keys. Needs feature level 6, as `offset` does.
+    #[prost(bytes = "bytes", tag = "17")]
+    pub delimiter: ::prost::bytes::Bytes,
 }
 /// The rows of a page, as one message that is sent as bytes.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -996,6 +1013,9 @@ pub struct ScanReply {
     /// With `since`: the parts of the range of which this page has all keys. Any other row that they had was removed.
     #[prost(message, repeated, tag = "10")]
     pub listed: ::prost::alloc::vec::Vec<Covered>,
+    /// For requests with a `Route` and an `offset`: how many rows in `covered` were skipped.
+    #[prost(uint64, tag = "11")]
+    pub skipped: u64,
 }
 /// A range that could not be read.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1032,7 +1052,7 @@ pub struct WatchRowsRequest {
     /// The range, as in `ScanRequest.range`.
     #[prost(message, optional, tag = "2")]
     pub range: ::core::option::Option<KeyRange>,
-    /// Watches all keys that begin with these bytes. Set either this or `range`. Empty: no prefix.
+    /// Watches only keys that begin with these bytes, as in `ScanRequest.prefix`.
     #[prost(bytes = "bytes", tag = "3")]
     pub prefix: ::prost::bytes::Bytes,
     /// Continue behind the changes of this `WatchRowsReply.token`. All other fields must be the same as before. If the
@@ -1157,7 +1177,7 @@ pub struct CountRequest {
     /// The range, as in `ScanRequest.range`.
     #[prost(message, optional, tag = "2")]
     pub range: ::core::option::Option<KeyRange>,
-    /// Counts all keys that begin with these bytes. Set either this or `range`.
+    /// Counts only keys that begin with these bytes, as in `ScanRequest.prefix`.
     #[prost(bytes = "bytes", tag = "3")]
     pub prefix: ::prost::bytes::Bytes,
     /// How fresh the answer must be, for each partition on its own. Left out: LINEARIZABLE.

@@ -134,7 +134,7 @@ impl<K: KeyType> Keyspace<K> {
     /// Counts the rows whose keys are in a range.
     pub fn count(&self, range: impl IntoRange<K>) -> Count<K> {
         let (range, read) = (range.into_range(), ReadChoice::default());
-        Count { keyspace: self.clone(), range, read, deadline: self.client.deadline() }
+        Count { keyspace: self.clone(), range, prefix: Bytes::new(), read, deadline: self.client.deadline() }
     }
 
     pub(super) fn write<W: SingleWrite>(&self, write: W) -> Write<K, W> {

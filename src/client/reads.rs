@@ -14,7 +14,7 @@
 
 use super::{
     Consistency, Error, Keyspace, Session, Time,
-    keys::{IntoBytes, KeyType, Row},
+    keys::{IntoBytes, KeyType, RawKeys, Row},
     query::BATCH_ITEMS_MAX,
     remote::first_get::Asked,
     router::mismatched,
@@ -215,6 +215,7 @@ into_future!(GetMany, Vec<Option<Row<K>>>);
 pub struct Count<K: KeyType> {
     pub(super) keyspace: Keyspace<K>,
     pub(super) range: v1::KeyRange,
+    pub(super) prefix: Bytes,
     pub(super) read: ReadChoice,
     pub(super) deadline: Duration,
 }
@@ -224,8 +225,8 @@ impl<K: KeyType> Count<K> {
         let count = v1::CountRequest {
             keyspace: self.keyspace.name(),
             range: Some(self.range),
+            prefix: self.prefix,
             options: self.read.to_pb(),
-            ..Default::default()
         };
         match self.keyspace.execute(Op::Count(count), self.deadline).await? {
             Answer::Count(reply) => {
@@ -234,6 +235,14 @@ impl<K: KeyType> Count<K> {
             }
             _ => Err(mismatched().into()),
         }
+    }
+}
+
+impl Count<RawKeys> {
+    /// Counts only the rows of the range whose keys begin with `prefix`.
+    pub fn prefix(mut self, prefix: impl IntoBytes) -> Self {
+        self.prefix = prefix.into_bytes();
+        self
     }
 }
 
@@ -275,6 +284,16 @@ impl<K: KeyType> Scan<K> {
     /// Sets the largest number of rows in all, at least 1. By default all rows are returned.
     pub fn limit(mut self, rows: u64) -> Self {
         self.request.limit = Some(rows);
+        self
+    }
+
+    /// Skips this many rows, in the order of the scan. Beyond the last row, the scan is empty. It is ignored with a
+    /// [`page_token`](Self::page_token). Needs feature level 6.
+    ///
+    /// An ordered keyspace finds the position without reading the rows before it. A hashed keyspace reads their keys, and
+    /// refuses more than 10,000.
+    pub fn offset(mut self, rows: u64) -> Self {
+        self.request.offset = rows;
         self
     }
 
@@ -366,6 +385,31 @@ impl<K: KeyType> Scan<K> {
                 Ok(rows)
             })
             .await
+    }
+}
+
+impl Scan<RawKeys> {
+    /// Returns only the rows of the range whose keys begin with `prefix`.
+    pub fn prefix(mut self, prefix: impl IntoBytes) -> Self {
+        self.request.prefix = prefix.into_bytes();
+        self
+    }
+
+    /// Returns only the first row of each group, in the order of the scan. Keys are a group if they agree up to and with the
+    /// first delimiter after the prefix. With [`keys_only`](Self::keys_only), each key ends after that delimiter. The limit
+    /// counts groups. Needs feature level 6, and excludes [`offset`](Self::offset).
+    ///
+    /// ```no_run
+    /// # async fn example(rows: meridian::client::Keyspace) -> Result<(), meridian::client::Error> {
+    /// let folders = rows.scan_prefix("photos/").delimiter("/").keys_only().await?;
+    /// let latest_of_each = rows.scan_prefix("sensor/").delimiter("/").reverse().await?;
+    /// # drop((folders, latest_of_each));
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn delimiter(mut self, delimiter: impl IntoBytes) -> Self {
+        self.request.delimiter = delimiter.into_bytes();
+        self
     }
 }
 

@@ -2051,7 +2051,7 @@ type DeleteRangeRequest struct {
 	Range *KeyRange `protobuf:"bytes,2,opt,name=range,proto3" json:"range,omitempty"`
 	// Makes it safe to repeat the request.
 	Session *WriteSession `protobuf:"bytes,3,opt,name=session,proto3" json:"session,omitempty"`
-	// Deletes all keys that begin with these bytes. Set either this or `range`. Empty: no prefix. Nodes before release 0.4
+	// Deletes only keys that begin with these bytes, as in `ScanRequest.prefix`. Nodes before release 0.4
 	// ignore this field and delete all rows, so finish the upgrade before you use it.
 	Prefix        []byte `protobuf:"bytes,4,opt,name=prefix,proto3" json:"prefix,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -2191,7 +2191,8 @@ type ScanRequest struct {
 	// The range. If its lower end is above its upper end, the request fails with RANGE_INVERTED. If both ends are the
 	// same key, the range is empty unless both are inclusive.
 	Range *KeyRange `protobuf:"bytes,2,opt,name=range,proto3" json:"range,omitempty"`
-	// Reads all keys that begin with these bytes. Set either this or `range`. Empty: no prefix.
+	// Reads only keys that begin with these bytes. Empty: no prefix. With `range`, a key must satisfy both, and there may be
+	// no such key. Nodes before release 0.6 refuse a prefix with bounds.
 	Prefix []byte `protobuf:"bytes,3,opt,name=prefix,proto3" json:"prefix,omitempty"`
 	// Order of the rows.
 	Order Order `protobuf:"varint,4,opt,name=order,proto3,enum=meridian.v1.Order" json:"order,omitempty"`
@@ -2221,7 +2222,21 @@ type ScanRequest struct {
 	// higher versions come whole. Other rows come without their values if they end by themselves or lie in `ScanReply.listed`,
 	// and otherwise not at all. So 0 asks for all rows. A replica that does not remember `options.at` answers with newer rows,
 	// and says so in `ReadInfo.at`.
-	Since         *uint64 `protobuf:"fixed64,15,opt,name=since,proto3,oneof" json:"since,omitempty"`
+	Since *uint64 `protobuf:"fixed64,15,opt,name=since,proto3,oneof" json:"since,omitempty"`
+	// Skips this many rows, in the order of the scan. Beyond the last row there are no rows, and no error. An ordered keyspace
+	// finds the position without reading the rows before it. A hashed keyspace reads their keys, and refuses more than 10,000.
+	// It is ignored with a `page_token`, so later pages may leave it out.
+	//
+	// It excludes `delimiter`, `with_checks`, `since` and SKIP. Needs feature level 6. Nodes before release 0.6 ignore it: check
+	// `ListEndpointsReply.feature_level` first.
+	Offset uint64 `protobuf:"varint,16,opt,name=offset,proto3" json:"offset,omitempty"`
+	// Returns only the first row of each group, in the order of the scan. Keys are a group if they agree up to and with the
+	// first delimiter after `prefix`. A key without one is a group by itself. With `keys_only`, each key ends after that
+	// delimiter, except in the answer to a request with a `Route`. `range` selects the rows before they are grouped, and `limit`
+	// counts groups. Empty: no groups.
+	//
+	// It excludes `offset`, `with_checks`, `since` and integer keys. Needs feature level 6, as `offset` does.
+	Delimiter     []byte `protobuf:"bytes,17,opt,name=delimiter,proto3" json:"delimiter,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2361,6 +2376,20 @@ func (x *ScanRequest) GetSince() uint64 {
 	return 0
 }
 
+func (x *ScanRequest) GetOffset() uint64 {
+	if x != nil {
+		return x.Offset
+	}
+	return 0
+}
+
+func (x *ScanRequest) GetDelimiter() []byte {
+	if x != nil {
+		return x.Delimiter
+	}
+	return nil
+}
+
 // The rows of a page, as one message that is sent as bytes.
 type PackedRows struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -2428,7 +2457,9 @@ type ScanReply struct {
 	// Answer to `changes`.
 	Changes *Changes `protobuf:"bytes,9,opt,name=changes,proto3" json:"changes,omitempty"`
 	// With `since`: the parts of the range of which this page has all keys. Any other row that they had was removed.
-	Listed        []*Covered `protobuf:"bytes,10,rep,name=listed,proto3" json:"listed,omitempty"`
+	Listed []*Covered `protobuf:"bytes,10,rep,name=listed,proto3" json:"listed,omitempty"`
+	// For requests with a `Route` and an `offset`: how many rows in `covered` were skipped.
+	Skipped       uint64 `protobuf:"varint,11,opt,name=skipped,proto3" json:"skipped,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2524,6 +2555,13 @@ func (x *ScanReply) GetListed() []*Covered {
 		return x.Listed
 	}
 	return nil
+}
+
+func (x *ScanReply) GetSkipped() uint64 {
+	if x != nil {
+		return x.Skipped
+	}
+	return 0
 }
 
 // A range that could not be read.
@@ -2655,7 +2693,7 @@ type WatchRowsRequest struct {
 	Keyspace string `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
 	// The range, as in `ScanRequest.range`.
 	Range *KeyRange `protobuf:"bytes,2,opt,name=range,proto3" json:"range,omitempty"`
-	// Watches all keys that begin with these bytes. Set either this or `range`. Empty: no prefix.
+	// Watches only keys that begin with these bytes, as in `ScanRequest.prefix`.
 	Prefix []byte `protobuf:"bytes,3,opt,name=prefix,proto3" json:"prefix,omitempty"`
 	// Continue behind the changes of this `WatchRowsReply.token`. All other fields must be the same as before. If the
 	// changes since then are no longer known, the call fails with HISTORY_COMPACTED. Empty: from now on.
@@ -3164,7 +3202,7 @@ type CountRequest struct {
 	Keyspace string `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
 	// The range, as in `ScanRequest.range`.
 	Range *KeyRange `protobuf:"bytes,2,opt,name=range,proto3" json:"range,omitempty"`
-	// Counts all keys that begin with these bytes. Set either this or `range`.
+	// Counts only keys that begin with these bytes, as in `ScanRequest.prefix`.
 	Prefix []byte `protobuf:"bytes,3,opt,name=prefix,proto3" json:"prefix,omitempty"`
 	// How fresh the answer must be, for each partition on its own. Left out: LINEARIZABLE.
 	Options       *ReadOptions `protobuf:"bytes,4,opt,name=options,proto3" json:"options,omitempty"`
@@ -4531,7 +4569,7 @@ const file_meridian_v1_kv_proto_rawDesc = "" +
 	"\x10DeleteRangeReply\x12\x18\n" +
 	"\adeleted\x18\x01 \x01(\x04R\adeleted\x12,\n" +
 	"\x05infos\x18\x02 \x03(\v2\x16.meridian.v1.WriteInfoR\x05infos\x12.\n" +
-	"\acovered\x18\x03 \x01(\v2\x14.meridian.v1.CoveredR\acovered\"\xcf\x04\n" +
+	"\acovered\x18\x03 \x01(\v2\x14.meridian.v1.CoveredR\acovered\"\x85\x05\n" +
 	"\vScanRequest\x12\x1a\n" +
 	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\x12+\n" +
 	"\x05range\x18\x02 \x01(\v2\x15.meridian.v1.KeyRangeR\x05range\x12\x16\n" +
@@ -4551,12 +4589,14 @@ const file_meridian_v1_kv_proto_rawDesc = "" +
 	"\vwith_checks\x18\x0e \x01(\bR\n" +
 	"withChecks\x123\n" +
 	"\achanges\x18\r \x01(\v2\x19.meridian.v1.ChangesQueryR\achanges\x12\x19\n" +
-	"\x05since\x18\x0f \x01(\x06H\x01R\x05since\x88\x01\x01B\b\n" +
+	"\x05since\x18\x0f \x01(\x06H\x01R\x05since\x88\x01\x01\x12\x16\n" +
+	"\x06offset\x18\x10 \x01(\x04R\x06offset\x12\x1c\n" +
+	"\tdelimiter\x18\x11 \x01(\fR\tdelimiterB\b\n" +
 	"\x06_limitB\b\n" +
 	"\x06_since\"2\n" +
 	"\n" +
 	"PackedRows\x12$\n" +
-	"\x04rows\x18\x01 \x03(\v2\x10.meridian.v1.RowR\x04rows\"\x9b\x03\n" +
+	"\x04rows\x18\x01 \x03(\v2\x10.meridian.v1.RowR\x04rows\"\xb5\x03\n" +
 	"\tScanReply\x12$\n" +
 	"\x04rows\x18\x01 \x03(\v2\x10.meridian.v1.RowR\x04rows\x12&\n" +
 	"\x0fnext_page_token\x18\x02 \x01(\fR\rnextPageToken\x12+\n" +
@@ -4568,7 +4608,8 @@ const file_meridian_v1_kv_proto_rawDesc = "" +
 	"\x06checks\x18\a \x03(\v2\x17.meridian.v1.RangeCheckR\x06checks\x12.\n" +
 	"\achanges\x18\t \x01(\v2\x14.meridian.v1.ChangesR\achanges\x12,\n" +
 	"\x06listed\x18\n" +
-	" \x03(\v2\x14.meridian.v1.CoveredR\x06listed\"\x83\x01\n" +
+	" \x03(\v2\x14.meridian.v1.CoveredR\x06listed\x12\x18\n" +
+	"\askipped\x18\v \x01(\x04R\askipped\"\x83\x01\n" +
 	"\fMissingRange\x12+\n" +
 	"\x05range\x18\x01 \x01(\v2\x15.meridian.v1.KeyRangeR\x05range\x12\x1c\n" +
 	"\tpartition\x18\x02 \x01(\x04R\tpartition\x12(\n" +
