@@ -410,7 +410,7 @@ mod tests {
             "kv del --all --from a",
             "kv del --inclusive",
             "kv scan --limit 0",
-            "kv scan --prefix a --from b",
+            "kv scan --offset 1 --delimiter /",
             "kv scan --inclusive",
             "watch k --prefix a",
             "watch --limit 0",

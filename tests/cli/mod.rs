@@ -15,6 +15,7 @@ mod keyspaces;
 mod leases;
 mod oversized;
 mod quotas;
+mod ranges;
 mod restores;
 mod schedules;
 mod settings;
@@ -295,6 +296,7 @@ fn the_tour_succeeds() {
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     let text = String::from_utf8(output.stdout).unwrap();
     assert!(text.contains("it is killed now") && text.contains("get banana = yellow"), "{text}");
+    assert!(text.contains("mango has rank 10") && text.contains("limit 3: grape kiwi lemon"), "{text}");
 }
 
 #[test]

@@ -317,3 +317,25 @@ fn without_a_cluster_the_shell_says_so_and_goes_on() {
     terminal.types("\u{4}");
     assert_eq!(terminal.exit_code(), Some(0));
 }
+
+#[test]
+#[ignore = "needs script, of util-linux"]
+fn many_keys_are_completed_folder_by_folder() {
+    let cluster = Cluster::start();
+    cluster.ok("keyspace create names --replicas 1");
+    let puts: Vec<String> = (0..60).map(|number| format!("--put user/active/{number}=v{number}")).collect();
+    cluster.ok(&format!("kv transact --keyspace names {}", puts.join(" ")));
+    let state = tempfile::tempdir().unwrap();
+    let mut terminal = Terminal::open(&cluster.endpoints, state.path());
+    terminal.shows("default> ");
+    terminal.types("use names\r");
+    terminal.shows("names> ");
+    // On a busy machine, a completion can give up.
+    let completes = |_| {
+        terminal.types("count --prefix u\tactive/ -o json\r");
+        let printed = terminal.shows("reads");
+        terminal.shows("names> ");
+        printed.contains(r#""count":60"#)
+    };
+    assert!((0..20).any(completes), "u is completed to user/, without a blank");
+}

@@ -62,13 +62,15 @@ pub async fn run(cluster: &mut DevCluster, options: &Options, output: &mut Outpu
     tour.get("banana", &Level::Linearizable, "yellow").await?;
     tour.get("banana", &Level::Eventual, "yellow").await?;
     tour.range("cherry", "lemon", 7).await?;
+    tour.rank("mango", 9).await?;
+    tour.page(6, &["grape", "kiwi", "lemon"]).await?;
     tour.lose_leader_of("banana", cluster).await?;
     tour.get("banana", &Level::Eventual, "yellow").await?;
     tour.get("banana", &Level::Linearizable, "yellow").await?;
     tour.put("quince", "golden").await?;
     tour.range("cherry", "quince", 11).await?;
     tour.say(
-        "\nYou have seen writes to a majority, reads of different freshness, ordered ranges,\n\
+        "\nYou have seen writes to a majority, reads of different freshness, ranges, ranks and pages,\n\
          and that losing a node does no harm.",
     )
 }
@@ -147,6 +149,28 @@ impl Tour<'_> {
         let parts: Vec<String> =
             page.reads.iter().map(|read| format!("p{} by n{}", read.partition, read.node)).collect();
         self.say(&format!("   scan {from}..={to}: {}\n     from {}", keys.join(" "), parts.join(", ")))
+    }
+
+    async fn rank(&mut self, key: &'static str, expected: u64) -> Result<(), Failure> {
+        let upper = Some(v1::Bound { key: key.into(), inclusive: false });
+        let range = Some(v1::KeyRange { lower: None, upper });
+        let request = v1::CountRequest { keyspace: KEYSPACE.to_owned(), range, ..Default::default() };
+        let before = self.remote.count(request).await?.count;
+        ensure_that(before == expected, "the number of rows before a key")?;
+        self.say(&format!("   count ..{key}: {before}, so {key} has rank {}", before + 1))
+    }
+
+    async fn page(&mut self, offset: u64, expected: &[&str]) -> Result<(), Failure> {
+        let limit = expected.len() as u64;
+        let request =
+            v1::ScanRequest { keyspace: KEYSPACE.to_owned(), offset, limit: Some(limit), ..Default::default() };
+        let rows = self.remote.scan(request).await?.rows;
+        let keys: Vec<_> = rows.iter().map(|row| String::from_utf8_lossy(&row.key)).collect();
+        ensure_that(keys == expected, "the rows at an offset")?;
+        self.say(&format!(
+            "   scan offset {offset}, limit {limit}: {}, without reading the rows before",
+            keys.join(" ")
+        ))
     }
 
     async fn lose_leader_of(&mut self, key: &'static str, cluster: &mut DevCluster) -> Result<(), Failure> {

@@ -418,6 +418,10 @@ async fn delete_range(
             confirm(&format!("{why}this deletes {} of keyspace {keyspace}", rows_text(count))).await?;
         }
     } else if let Some(option) = empty_option {
+        if args.range.prefix.is_some() && (args.range.from.is_some() || args.range.to.is_some()) {
+            let message = format!("error: {option} is empty; nothing was deleted. If that is intended, leave it out");
+            return Err(Failure::Usage(message));
+        }
         let instead = if args.range.to.is_some() { "leave --from out" } else { "use --all" };
         return Err(Failure::Usage(format!(
             "error: {option} is empty, so this would delete from the first row of keyspace {keyspace} on; nothing was \

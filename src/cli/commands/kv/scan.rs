@@ -17,12 +17,12 @@ use crate::{
 };
 use bytes::Bytes;
 use clap::Args;
+use meridian_base::error::Error;
 use meridian_base::words::{counted, verb};
-use meridian_base::{
-    error::Error,
-    key::{Span, prefix_end},
+use meridian_client::{
+    query::{range_of_span, span_of_query},
+    router::{Reach, ReadAhead},
 };
-use meridian_client::router::{Reach, ReadAhead};
 use meridian_env::{Clock as _, SystemClock};
 use meridian_proto::v1;
 use std::{
@@ -50,8 +50,8 @@ pub struct RangeArgs {
     /// Include the key given with --to
     #[arg(long, requires = "to")]
     pub inclusive: bool,
-    /// Only rows whose keys begin with this text
-    #[arg(long, value_name = "KEY", conflicts_with_all = ["from", "to"])]
+    /// Only rows whose keys begin with this text; --from and --to narrow them further
+    #[arg(long, value_name = "KEY")]
     pub prefix: Option<OsString>,
 }
 
@@ -94,17 +94,14 @@ impl RangeArgs {
     /// The range of a request, in which bounds stand for the prefix.
     ///
     /// # Errors
-    /// When a key does not fit the keyspace.
+    /// When a key does not fit the keyspace, or the bounds beside a prefix are inverted.
     pub fn whole_range(&self, keys: KeyText) -> Result<v1::KeyRange, Failure> {
         let prefix = self.prefix(keys)?;
+        let range = self.range(keys)?;
         if prefix.is_empty() {
-            return Ok(self.range(keys)?);
+            return Ok(range);
         }
-        let span = Span { end: prefix_end(&prefix), start: prefix };
-        Ok(v1::KeyRange {
-            lower: Some(v1::Bound { key: span.start, inclusive: true }),
-            upper: span.end.map(|key| v1::Bound { key, inclusive: false }),
-        })
+        Ok(range_of_span(&span_of_query(keys.kind, Some(&range), &prefix)?))
     }
 }
 
@@ -119,6 +116,13 @@ pub struct Scan {
     /// Most rows to print
     #[arg(long, value_name = "ROWS", value_parser = clap::value_parser!(u64).range(1..))]
     limit: Option<u64>,
+    /// Skip this many rows first; an ordered keyspace does not read them (see docs/use/ranges.md)
+    #[arg(long, value_name = "ROWS", conflicts_with_all = ["delimiter", "skip_unavailable"])]
+    offset: Option<u64>,
+    /// Print only the first row of each folder, whose name ends with this text after the prefix; with --keys-only, print
+    /// the names
+    #[arg(long, value_name = "TEXT")]
+    delimiter: Option<OsString>,
     /// Print keys without values
     #[arg(long)]
     keys_only: bool,
@@ -149,18 +153,33 @@ pub struct Count {
 }
 
 impl Scan {
+    /// The delimiter of a request. Empty if there is none.
+    fn delimiter(&self, keys: KeyText) -> Result<Bytes, Failure> {
+        let Some(text) = &self.delimiter else { return Ok(Bytes::new()) };
+        if keys.is_integer() {
+            return Err(Failure::Usage("error: integer keys have no folders; leave --delimiter out".to_owned()));
+        }
+        let delimiter = keys.parse(text.as_bytes())?;
+        if delimiter.is_empty() {
+            return Err(Failure::Usage("error: --delimiter is empty; to print all rows, leave it out".to_owned()));
+        }
+        Ok(delimiter)
+    }
+
     fn request(&self, keys: KeyText, options: &Options) -> Result<v1::ScanRequest, Failure> {
         let mut request = v1::ScanRequest {
             keyspace: options.keyspace.clone(),
-            range: Some(self.range.range(keys)?),
-            prefix: self.range.prefix(keys)?,
+            range: Some(self.range.whole_range(keys)?),
+            offset: self.offset.unwrap_or(0),
+            delimiter: self.delimiter(keys)?,
             limit: self.limit,
             keys_only: self.keys_only,
             options: Some(self.read.read_options(&options.consistency)?),
             ..Default::default()
         };
-        if !request.prefix.is_empty() {
-            request.range = None;
+        // Only folders need the prefix itself. Nodes before 0.6 refuse it beside bounds.
+        if !request.delimiter.is_empty() {
+            request.prefix = self.range.prefix(keys)?;
         }
         if self.reverse {
             request.set_order(v1::Order::Descending);
@@ -368,11 +387,10 @@ pub async fn count(
     options: &Options,
     output: &mut Output,
 ) -> Result<(), Failure> {
-    let prefix = args.range.prefix(keys)?;
     let mut request = v1::CountRequest {
         keyspace: options.keyspace.clone(),
-        range: if prefix.is_empty() { Some(args.range.range(keys)?) } else { None },
-        prefix,
+        range: Some(args.range.whole_range(keys)?),
+        prefix: Bytes::new(),
         options: Some(args.read.read_options(&options.consistency)?),
     };
     args.past.apply(request.options.get_or_insert_default(), remote, options).await?;

@@ -1,6 +1,6 @@
 //! The prompt: reads lines from a terminal, with history and completion.
 //!
-//! Invariant: a completion asks the cluster for one page of at most [`KEYS_MAX`] keys, and waits for it no longer than
+//! Invariant: a completion asks the cluster for at most two pages of [`KEYS_MAX`] keys, and waits no longer than
 //! [`COMPLETION_MAX`]. Without an answer nothing is completed.
 
 use super::{
@@ -39,6 +39,8 @@ use tokio::{runtime::Handle, time::timeout};
 
 /// Most keys that a completion asks for.
 const KEYS_MAX: u64 = 50;
+/// If more keys than that match, a completion proposes their folders, whose names end with this.
+const DELIMITER: &[u8] = b"/";
 /// Longest time for a completion. People notice more than this while they type.
 const COMPLETION_MAX: Duration = Duration::from_millis(300);
 /// Lines that the history keeps.
@@ -136,6 +138,15 @@ struct Helper {
     options: Options,
 }
 
+/// Which of the possible words a completion has found.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Listed {
+    All,
+    /// All, with folders in place of their keys.
+    Folders,
+    First,
+}
+
 impl rustyline::Helper for Helper {}
 impl Highlighter for Helper {}
 impl Validator for Helper {}
@@ -153,15 +164,17 @@ impl Completer for Helper {
         let typed = typed.unwrap_or(Word { start: cursor, end: cursor, text: Vec::new() });
         let place = place(&self.commands, &words, &typed.text);
         let asked = timeout(COMPLETION_MAX, self.candidates(place, &typed.text));
-        let (mut found, is_all) = match Handle::current().block_on(asked) {
+        let (mut found, listed) = match Handle::current().block_on(asked) {
             Ok(Ok(found)) => found,
-            Ok(Err(_)) | Err(_) => (Vec::new(), true),
+            Ok(Err(_)) | Err(_) => (Vec::new(), Listed::All),
         };
-        if !is_all {
+        if listed == Listed::First {
             // Keeps the editor from completing what only the listed keys have in common.
             found.push(Pair { display: "…".to_owned(), replacement: line[typed.start..].to_owned() });
         }
-        if let [only] = found.as_mut_slice() {
+        if listed == Listed::All
+            && let [only] = found.as_mut_slice()
+        {
             only.replacement.push(' ');
         }
         Ok((typed.start, found))
@@ -170,20 +183,20 @@ impl Completer for Helper {
 
 impl Helper {
     /// The words that can stand instead of the typed one, and whether these are all.
-    async fn candidates(&self, place: Place, typed: &[u8]) -> Result<(Vec<Pair>, bool), Error> {
+    async fn candidates(&self, place: Place, typed: &[u8]) -> Result<(Vec<Pair>, Listed), Error> {
         let mut options = self.options.clone();
         options.hex |= place.hex;
         options.keyspace = place.keyspace.unwrap_or(options.keyspace);
-        let (words, is_all) = match place.wanted {
-            Wanted::Words(words) => (beginning_with(typed, words), true),
+        let (words, listed) = match place.wanted {
+            Wanted::Words(words) => (beginning_with(typed, words), Listed::All),
             Wanted::Keyspace => {
                 let keyspaces = Remote::connect(&options).await?.keyspaces().await?;
-                (beginning_with(typed, keyspaces.into_iter().map(|keyspace| keyspace.name)), true)
+                (beginning_with(typed, keyspaces.into_iter().map(|keyspace| keyspace.name)), Listed::All)
             }
             Wanted::Key => keys(&options, typed).await?,
-            Wanted::Other => (Vec::new(), true),
+            Wanted::Other => (Vec::new(), Listed::All),
         };
-        Ok((words.into_iter().map(|word| Pair { display: word.clone(), replacement: word }).collect(), is_all))
+        Ok((words.into_iter().map(|word| Pair { display: word.clone(), replacement: word }).collect(), listed))
     }
 }
 
@@ -191,8 +204,8 @@ fn beginning_with(typed: &[u8], words: impl IntoIterator<Item = String>) -> Vec<
     words.into_iter().filter(|word| word.as_bytes().starts_with(typed)).collect()
 }
 
-/// The first keys that begin with the typed text, as words of a line, and whether these are all.
-async fn keys(options: &Options, typed: &[u8]) -> Result<(Vec<String>, bool), Error> {
+/// The first keys or folders that begin with the typed text, as words of a line, and whether these are all.
+async fn keys(options: &Options, typed: &[u8]) -> Result<(Vec<String>, Listed), Error> {
     let remote = Remote::connect(options).await?;
     let keys = remote.key_text(options).await?;
     let mut request = v1::ScanRequest {
@@ -213,8 +226,16 @@ async fn keys(options: &Options, typed: &[u8]) -> Result<(Vec<String>, bool), Er
             request.prefix = key;
         }
     }
-    let mut rows = remote.scan(request).await?.rows;
-    let is_all = rows.len() as u64 <= KEYS_MAX;
+    let mut rows = remote.scan(request.clone()).await?.rows;
+    let mut listed = Listed::All;
+    if rows.len() as u64 > KEYS_MAX {
+        request.delimiter = Bytes::from_static(DELIMITER);
+        // Integer keys have no folders, and neither has a cluster below feature level 6.
+        if let Ok(folders) = remote.scan(request).await {
+            rows = folders.rows;
+        }
+        listed = if rows.len() as u64 > KEYS_MAX { Listed::First } else { Listed::Folders };
+    }
     rows.truncate(KEYS_MAX as usize);
     let word = |key: &Bytes| match integer_of_key(key).filter(|_| is_integer) {
         Some(number) => number.to_string(),
@@ -222,5 +243,5 @@ async fn keys(options: &Options, typed: &[u8]) -> Result<(Vec<String>, bool), Er
         None => quote(key),
     };
     let words = rows.iter().map(|row| word(&row.key));
-    Ok((if is_integer { beginning_with(typed, words) } else { words.collect() }, is_all))
+    Ok((if is_integer { beginning_with(typed, words) } else { words.collect() }, listed))
 }
