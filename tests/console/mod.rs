@@ -75,6 +75,23 @@ async fn fill(cluster: &DevCluster) -> Guard {
     client.lock("zzz/nightly", &lease).holder("cron on h2").await.unwrap()
 }
 
+/// Two keyspaces with more pages than the console has buttons: 600 folders of 17 rows, and some odd keys.
+async fn fill_folders(cluster: &DevCluster) {
+    let client = Client::connect(cluster.addresses()).await.unwrap();
+    let mut keys: Vec<Vec<u8>> = (0..10_200).map(|row| format!("day/{:03}/{row:05}", row / 17).into()).collect();
+    keys.extend([b"job:1".into(), b"job:2".into(), b"\xff/raw".into()]);
+    for (name, layout, partitions) in [("files", v1::Layout::Ordered, 1), ("hashed", v1::Layout::Hashed, 2)] {
+        let request =
+            v1::CreateKeyspaceRequest { name: name.into(), layout: layout.into(), partitions, ..Default::default() };
+        client.admin().create_keyspace(request).await.unwrap();
+        let rows = client.keyspace(name);
+        for keys in keys.chunks(1_000) {
+            let batch = keys.iter().fold(rows.batch(), |batch, key| batch.put(key.clone(), "v"));
+            assert!(batch.await.unwrap().items.iter().all(Result::is_ok));
+        }
+    }
+}
+
 fn run_node_command(cluster: &DevCluster, command: &str) {
     let output = meridian().args(["node", command, "n2", "--endpoints", &cluster.addresses()[0]]).output().unwrap();
     assert!(output.status.success(), "{output:?}");
@@ -135,6 +152,7 @@ async fn every_page_works_in_a_browser() {
             Some(what) => {
                 match what {
                     "fill" => locks.push(fill(&cluster).await),
+                    "fill folders" => fill_folders(&cluster).await,
                     "make a store" => {
                         let admin = Client::connect(cluster.addresses()).await.unwrap().admin();
                         admin

@@ -80,6 +80,14 @@ async function step(name, body) {
 }
 
 const page = await open();
+const button = (name) => page.getByRole('button', { name, exact: true });
+
+/** Waits for a page of a list, and checks its first key. */
+async function showsPage(number, first) {
+  await page.getByText(`Page ${number}`, { exact: true }).waitFor();
+  assert.equal(await page.locator('td').first().textContent(), first);
+}
+
 try {
   await step('every page of an empty cluster', async () => {
     for (const name of PAGES) {
@@ -147,17 +155,20 @@ try {
     await check(page, 'locks');
   });
 
-  await step('data as a tree', async () => {
+  await step('data as folders', async () => {
     await go(page, 'data?rows=tree');
-    await page.getByRole('button', { name: 'zzz/' }).waitFor();
-    assert.deepEqual(await page.locator('.tree .data').allTextContents(), ['bad/', 'json', 'user/', 'zzz/']);
-    await page.getByRole('button', { name: 'bad/' }).click();
-    await page.getByRole('button', { name: '<img src=x onerror=hacked=1>' }).waitFor();
-    await check(page, 'tree');
-    await page.getByRole('button', { name: 'user/' }).click();
-    await page.getByRole('button', { name: 'More keys' }).click();
-    await page.getByRole('button', { name: '050' }).click();
-    await page.getByRole('dialog').getByText('user/050').waitFor();
+    await button('zzz/').waitFor();
+    assert.deepEqual(await page.locator('td').allTextContents(), ['bad/', '3 rows', 'json', '', 'user/', '120 rows', 'zzz/', '1 row']);
+    await button('bad/').click();
+    await button('<img src=x onerror=hacked=1>').waitFor();
+    assert.equal(await page.evaluate(() => globalThis.hacked), undefined);
+    await button('default').click();
+    await button('user/').click();
+    await button('Page 3').click();
+    await showsPage('3 of 3', '100');
+    await check(page, 'folder');
+    await button('100').click();
+    await page.getByRole('dialog').getByText('user/100').waitFor();
     await page.keyboard.press('Escape');
   });
 
@@ -237,6 +248,45 @@ try {
     await page.keyboard.press('Escape');
     await page.getByText('As a table').click();
     await page.locator('tbody tr').first().waitFor();
+  });
+
+  await please('fill folders');
+
+  await step('numbered pages of rows', async () => {
+    await go(page, 'data?keyspace=files&begin=day/');
+    await button('Page 204').click();
+    await showsPage('204 of 204', 'day/597/10150');
+    assert.ok(await button('Next page').isDisabled());
+    await page.getByLabel('Number of a page').fill('100');
+    await page.keyboard.press('Enter');
+    await showsPage('100 of 204', 'day/291/04950');
+    await button('Previous page').click();
+    await page.reload();
+    await showsPage('99 of 204', 'day/288/04900');
+    await keep(page, 'numbered pages');
+    await go(page, 'data?keyspace=files&begin=day/&page=999');
+    await page.getByText('The list ends before this page.').waitFor();
+    // Offsets end at 10,000 here, and tokens lead further.
+    await go(page, 'data?keyspace=hashed&begin=day/');
+    await button('Page 201').click();
+    await button('Page 202').click();
+    await showsPage('202 of 204', 'day/591/10050');
+  });
+
+  await step('numbered pages of folders, other delimiters, and names that are no text', async () => {
+    await go(page, 'data?keyspace=files&rows=tree&begin=day/');
+    await button('Page 11').click();
+    await showsPage('11 of 12', '500/');
+    await check(page, 'many folders');
+    await button('17 rows').first().click();
+    await button('day/500/08516').waitFor();
+    await go(page, 'data?keyspace=hashed&rows=tree');
+    await button('0xff2f').click();
+    await button('raw').waitFor();
+    await page.getByLabel('Keys that begin with').fill('j');
+    await page.getByLabel('Delimiter').fill(':');
+    await page.keyboard.press('Enter');
+    await page.getByRole('row', { name: 'ob: 2 rows' }).waitFor();
   });
 
   await step('dark and narrow', async () => {

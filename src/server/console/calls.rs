@@ -3,6 +3,8 @@
 //! Each question belongs to a method of the gRPC API, and passes the same checks as a call of that method. `Drain` says
 //! what `SetNodeStanding` with `dry_run` would: it looks only at this node's map, and cannot change anything.
 
+mod lists;
+
 use super::{
     super::{Process, access::Sender, admin::AdminService, process::Switch},
     text,
@@ -12,7 +14,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use meridian_base::{
     error::{Error, ErrorKind, Reason},
-    key::{KeyKind, Layout, NodeId, PartitionId, Span, VERSION_COUNTER_BITS, successor},
+    key::{KeyKind, Layout, NodeId, PartitionId, VERSION_COUNTER_BITS},
 };
 use meridian_client::{holder_of, query};
 use meridian_kv::etcd_key_value;
@@ -20,7 +22,7 @@ use meridian_placement::{Standing, is_etcd_store};
 use meridian_proto::{
     error_of,
     op::{Answer as Found, Op},
-    rows, v1,
+    v1,
 };
 use meridian_service::leases;
 use serde_json::{Value, json};
@@ -33,14 +35,8 @@ use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 use v1::admin_server::Admin as _;
 
-/// Rows in one page of the data browser, and the bytes of a value that it shows there.
-const ROWS_MAX: u32 = 50;
+/// The bytes of a value that a list of rows shows.
 const VALUE_SHOWN_MAX: usize = 160;
-/// Rows of one request, and most requests, with which a page looks for the rows of locks and leases.
-const HELD_PAGE_ROWS: u32 = 1_000;
-const HELD_PAGES_MAX: usize = 50;
-/// The bytes that end a branch of the tree of keys.
-const SEPARATORS: &[u8] = b"/:";
 /// Most time for an answer.
 const DEADLINE: Duration = Duration::from_secs(5);
 /// Most time to find the holders of leases. Rows are shown also without them.
@@ -51,15 +47,16 @@ const STALENESS_MS: u64 = 1_000;
 const NAMED_MAX: usize = 100;
 
 /// The questions, each with the method whose rights it needs.
-const CALLS: [(&str, &str); 8] = [
+const CALLS: [(&str, &str); 9] = [
+    ("Count", "/meridian.v1.Kv/Count"),
     ("Diagnose", "/meridian.v1.Admin/Diagnose"),
     ("Drain", "/meridian.v1.Admin/ListNodes"),
     ("ExplainPartition", "/meridian.v1.Admin/ExplainPartition"),
+    ("Folder", "/meridian.v1.Kv/Scan"),
     ("Get", "/meridian.v1.Kv/Get"),
     ("Held", "/meridian.v1.Kv/Scan"),
     ("Scan", "/meridian.v1.Kv/Scan"),
     ("Stores", "/meridian.v1.Admin/ListEtcdStores"),
-    ("Tree", "/meridian.v1.Kv/Scan"),
 ];
 
 /// Answers a question.
@@ -82,13 +79,14 @@ pub(super) async fn answer(
     process.check_reader(sender, path)?;
     let asked = Asked { process, sender, arguments };
     match name {
+        "Count" => asked.count().await,
         "Diagnose" => asked.diagnose().await,
         "Drain" => asked.drain(),
         "ExplainPartition" => asked.explain().await,
+        "Folder" => asked.folder().await,
         "Get" => asked.get().await,
         "Held" => asked.held().await,
         "Stores" => asked.stores().await,
-        "Tree" => asked.tree().await,
         _ => asked.scan().await,
     }
 }
@@ -153,40 +151,6 @@ impl Asked<'_> {
             "unreadable": some(&found.unreadable), "without_quorum": some(&found.without_quorum),
             "fragile": some(&found.fragile), "driver_live": found.driver_live, "driver_members": found.driver_members,
         }))
-    }
-
-    /// The branches and keys right below a prefix. It reads one key of each, and skips the others of a branch.
-    async fn tree(&self) -> Result<Value, Error> {
-        let (prefix, until) = (self.bytes("prefix")?, Instant::now() + DEADLINE);
-        let Span { start, end } = Span::prefix(&prefix);
-        let (mut next, mut page_token, mut children) = (Some(start.max(self.bytes("from")?)), Bytes::new(), Vec::new());
-        while let Some(from) = next.clone().filter(|_| children.len() < ROWS_MAX as usize && Instant::now() < until) {
-            let lower = (!from.is_empty()).then_some(v1::Bound { key: from, inclusive: true });
-            let range = Some(v1::KeyRange { lower, upper: end.clone().map(|key| v1::Bound { key, inclusive: false }) });
-            let (keyspace, options) = (self.text("keyspace").to_owned(), self.options()?);
-            let scan = v1::ScanRequest {
-                keyspace,
-                range,
-                options,
-                page_token,
-                page_rows: 1,
-                keys_only: true,
-                ..Default::default()
-            };
-            let Found::Scan(page) = self.read(Op::Scan(scan)).await? else { return Err(unexpected()) };
-            let Some(v1::Row { key, .. }) = page.rows.first() else {
-                page_token = page.next_page_token;
-                next = next.filter(|_| !page_token.is_empty());
-                continue;
-            };
-            let separator = key[prefix.len()..].iter().position(|byte| SEPARATORS.contains(byte));
-            let child = separator.map_or_else(|| key.clone(), |at| key.slice(..=prefix.len() + at));
-            let name = text::bytes(&child[prefix.len()..], VALUE_SHOWN_MAX);
-            children.push(json!({ "id": text::hex(&child), "name": name, "is_branch": separator.is_some() }));
-            next = if separator.is_some() { Span::prefix(&child).end } else { Some(successor(&child)) };
-            page_token = Bytes::new();
-        }
-        Ok(json!({ "children": children, "next": next.map(|next| text::hex(&next)) }))
     }
 
     async fn stores(&self) -> Result<Value, Error> {
@@ -283,26 +247,6 @@ impl Asked<'_> {
         Ok(json!({ "row": row, "exact": exact, "read": found.read.as_ref().map(read_json), "took_us": took_us }))
     }
 
-    /// Reads a page of the rows that the arguments name. All rows are in its field `rows`.
-    async fn page(&self, page_token: Bytes, page_rows: u32) -> Result<v1::ScanReply, Error> {
-        let from = self.bytes("from")?;
-        let lower = (!from.is_empty()).then_some(v1::Bound { key: from, inclusive: true });
-        let scan = v1::ScanRequest {
-            keyspace: self.text("keyspace").to_owned(),
-            range: lower.map(|lower| v1::KeyRange { lower: Some(lower), upper: None }),
-            prefix: self.bytes("prefix")?,
-            page_rows,
-            page_token,
-            options: self.options()?,
-            packed: true,
-            ..Default::default()
-        };
-        let Found::Scan(mut page) = self.read(Op::Scan(scan)).await? else { return Err(unexpected()) };
-        page.rows.splice(..0, rows::unpack(&page.packed_rows).map_err(|_damaged| unexpected())?);
-        self.decode(&mut page.rows);
-        Ok(page)
-    }
-
     /// A store of etcd's API keeps revisions in front of each value. This leaves the values that its clients see.
     fn decode(&self, rows: &mut [v1::Row]) {
         if !is_etcd_store(self.text("keyspace")) {
@@ -313,28 +257,6 @@ impl Asked<'_> {
                 row.value = found.value;
             }
         }
-    }
-
-    async fn scan(&self) -> Result<Value, Error> {
-        let page = self.page(self.bytes("page_token")?, ROWS_MAX).await?;
-        Ok(json!({
-            "rows": self.rows_json(&page.rows, VALUE_SHOWN_MAX).await, "next": text::hex(&page.next_page_token),
-            "reads": page.reads.iter().map(read_json).collect::<Vec<_>>(),
-        }))
-    }
-
-    /// The rows of locks and leases. They lie among the others, so a page looks at a limited number of rows.
-    async fn held(&self) -> Result<Value, Error> {
-        let (mut held, mut next, until) = (Vec::new(), self.bytes("page_token")?, Instant::now() + DEADLINE);
-        for _ in 0..HELD_PAGES_MAX {
-            let page = self.page(next, HELD_PAGE_ROWS).await?;
-            held.extend(page.rows.into_iter().filter(|row| row.lease != 0));
-            next = page.next_page_token;
-            if next.is_empty() || held.len() >= ROWS_MAX as usize || Instant::now() >= until {
-                break;
-            }
-        }
-        Ok(json!({ "rows": self.rows_json(&held, VALUE_SHOWN_MAX).await, "next": text::hex(&next) }))
     }
 
     /// Rows for the page, with the first `most` bytes of their values, and with the users who hold their leases.
@@ -395,7 +317,7 @@ mod tests {
 
     #[test]
     fn no_call_belongs_to_a_method_that_writes() {
-        let reads = ["Diagnose", "ListNodes", "ExplainPartition", "Get", "Scan", "ListEtcdStores"];
+        let reads = ["Diagnose", "ListNodes", "ExplainPartition", "Get", "Scan", "Count", "ListEtcdStores"];
         for (name, path) in CALLS {
             assert!(reads.iter().any(|method| path.ends_with(&format!("/{method}"))), "{name}");
         }

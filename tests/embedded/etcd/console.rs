@@ -15,6 +15,9 @@ async fn the_console_lists_a_store_last_and_shows_the_values_of_its_clients() {
     let browser = Browser::new(cluster.dev.http_addresses()[0]);
     let overview = browser.event("show=overview", "overview", |overview| overview["keyspaces"][1].is_object()).await;
     assert_eq!([0, 1].map(|at| &overview["keyspaces"][at]["name"]), ["default", "_etcd"]);
+    let folder = browser.call("Folder", &json!({ "keyspace": "_etcd", "delimiter": hex("l") })).await.json();
+    assert_eq!(folder["children"][0]["name"]["text"], "col", "{folder}");
+    assert_eq!(folder["children"][0]["rows"], 1);
     let page = browser.call("Scan", &json!({ "keyspace": "_etcd", "prefix": hex("colour") })).await.json();
     assert_eq!(page["rows"][0]["value"]["text"], "blue");
     let found = browser.call("Get", &json!({ "keyspace": "_etcd", "key": hex("colour") })).await.json();

@@ -352,3 +352,44 @@ async fn a_node_without_a_replica_of_the_driver_asks_a_member() {
     let size = |partitions: &Value| partitions["set"].as_array().unwrap().iter().any(|one| one[5] == 20);
     browser.event("show=overview", "partitions", size).await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_page_of_large_rows_is_full_and_ends_where_the_next_offset_begins() {
+    let _time = virtual_time();
+    let cluster = Cluster::start(1, 1).await;
+    let rows = cluster.client().await.keyspace("default");
+    for number in 0..60 {
+        rows.put(format!("k{number:02}"), vec![b'v'; 100_000]).await.unwrap();
+    }
+    let browser = Browser::new(cluster.dev.http_addresses()[0]);
+    let page = browser.call("Scan", &json!({ "offset": 5 })).await.json();
+    assert!(page["reads"][1].is_object(), "the page needs several replies");
+    assert_eq!([0, 49].map(|at| &page["rows"][at]["key"]["text"]), ["k05", "k54"]);
+    for place in [json!({ "offset": 55 }), json!({ "page_token": page["later"][0] })] {
+        let next = browser.call("Scan", &place).await.json();
+        assert_eq!(next["rows"][0]["key"]["text"], "k55");
+        assert_eq!(next["later"], json!([]));
+    }
+    assert_eq!(browser.call("Scan", &json!({ "offset": -1 })).await.code, 400);
+    assert!(browser.call("Folder", &json!({})).await.body.contains("need a delimiter"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn folders_and_counts_show_only_what_a_scan_may_read() {
+    let _time = virtual_time();
+    let closed = Closed::start(1).await;
+    for key in ["mine/a/1", "mine/a/2", "other/b/1"] {
+        closed.admin.keyspace("default").put(key, "v").await.unwrap();
+    }
+    let paths = Paths { folder: None, ca_file: Some(closed.pki.path("ca.crt")) };
+    let tls = Some(Certificates::of_client(paths, NODE_NAME).unwrap());
+    let mut browser = Browser { tls, ..Browser::new(closed.cluster.http_addresses()[0]) };
+    browser.log_in(&closed.add("anna", &[(Right::Read, "default", "mine/")]).await).await;
+    let below = |prefix| json!({ "prefix": hex(prefix), "delimiter": hex("/") });
+    for name in ["Scan", "Count", "Folder"] {
+        for (prefix, code) in [("mine/", 200), ("other/", 403), ("", 403)] {
+            assert_eq!(browser.call(name, &below(prefix)).await.code, code, "{name} of {prefix:?}");
+        }
+    }
+    assert_eq!(browser.call("Folder", &below("mine/")).await.json()["children"][0]["rows"], 2);
+}

@@ -1,8 +1,9 @@
-// Browses the rows of a keyspace, in pages or as a tree.
+// Browses the rows of a keyspace, as one list or as folders.
 import { html, useEffect, useMemo, useState } from './view.js';
 import { call } from './net.js';
 import { Choice, choose, Copy, Data, Dialog, hexOf, hexOfNumber, many, Message, moment, nodeName, Table } from './parts.js';
-import { Tree } from './tree.js';
+import { Folder } from './folder.js';
+import { Pager, usePage } from './pages.js';
 
 /** When a row ends by itself; empty if it stays. */
 function end(row) {
@@ -51,27 +52,53 @@ function Row({ keyspace, level, id, overview, onClose }) {
   <//>`;
 }
 
+function Rows({ rows, caption, empty, onOpen }) {
+  return html`<${Table} caption=${caption} rows=${rows} empty=${empty} columns=${[
+    ['Key', (row) => html`<button class="plain" onClick=${() => onOpen(row.key.id)}><${Data} of=${row.key} /></button>`, 'key'],
+    ['Value', (row) => html`<${Data} of=${row.value} />`, 'text'],
+    ['Bytes', (row) => row.value.bytes.toLocaleString('en'), 'number'],
+    ['Written', (row) => moment(row.written_ms), 'time'],
+    ['Ends', end, 'time'],
+    ...(rows.some((row) => row.lease) ? [['Held by', holder, 'text']] : []),
+  ]} />`;
+}
+
+function whyEmpty(name, source, hasOtherPages) {
+  if (name === 'Held') return `There is no lock and no row of a lease${hasOtherPages ? ' among the rows of this page' : ''}.`;
+  if (hasOtherPages) return 'The list ends before this page.';
+  return source.prefix || source.from ? 'No key begins like this.' : 'This keyspace has no rows yet.';
+}
+
+/** One page of the answers to the call `name`. */
+function List({ name, source, wanted, onChoose, onOpen }) {
+  const { answer, error, rows, number, last, total } = usePage(name, source, wanted);
+  if (!answer && !error) return html`<p>Asking …</p>`;
+  const caption = `${rows === null || name === 'Held' ? 'Rows' : many(rows, 'row')} of ${source.keyspace}`;
+  const hasOtherPages = number > 1 || last > 1;
+  return html`
+    ${error && html`<${Message}>${error.message}<//>`}
+    ${answer && (name === 'Folder'
+    ? html`<${Folder} source=${source} listing=${answer} caption=${caption} onChoose=${onChoose} onOpen=${onOpen} />`
+    : html`<${Rows} rows=${answer.rows} caption=${caption} empty=${whyEmpty(name, source, hasOtherPages)} onOpen=${onOpen} />`)}
+    ${hasOtherPages && html`<${Pager} number=${number} last=${last} total=${total} onPage=${(page) => onChoose({ page })} />`}`;
+}
+
 export function Browse({ overview, choices }) {
+  const [opened, setOpened] = useState();
   const keyspace = overview.keyspaces.find(({ name }) => name === choices.keyspace) ?? overview.keyspaces[0];
-  const isNumbers = keyspace?.keys === 'integers', begin = choices.begin ?? '', isHeld = choices.rows === 'held';
-  const isTree = choices.rows === 'tree' && !isNumbers, level = choices.level ?? '';
-  // The tokens of the pages up to this one.
-  const [tokens, setTokens] = useState(['']), [page, setPage] = useState(), [error, setError] = useState(), [opened, setOpened] = useState();
-  useEffect(() => { setTokens(['']); }, [keyspace?.name, begin, isHeld, isTree, level]);
-  useEffect(() => {
-    setError();
-    if (!keyspace || isTree) return undefined;
-    let isOld = false;
-    const keys = isNumbers ? { from: begin ? hexOfNumber(begin) : '' } : { prefix: hexOf(begin) };
-    call(isHeld ? 'Held' : 'Scan', { keyspace: keyspace.name, level, ...keys, page_token: tokens.at(-1) })
-      .then((found) => isOld || setPage(found), (refused) => { if (!isOld) { setPage(); setError(refused); } });
-    return () => { isOld = true; };
-  }, [keyspace?.name, begin, isHeld, isTree, level, tokens]);
   if (!keyspace) return html`<p class="card">There is no keyspace that you may see.</p>`;
+  const { begin = '', level = '', delimiter = '/' } = choices;
+  const isNumbers = keyspace.keys === 'integers';
+  const hasFolders = choices.rows === 'tree' && !isNumbers;
+  const list = hasFolders ? 'Folder' : choices.rows === 'held' ? 'Held' : 'Scan';
+  const keys = isNumbers ? { from: begin ? hexOfNumber(begin) : '' } : { prefix: hexOf(begin), delimiter: hexOf(delimiter) };
+  const source = { keyspace: keyspace.name, level, ...keys };
+  const wanted = /^[1-9]\d{0,12}$/.test(choices.page) ? Number(choices.page) : 1;
+  const change = (changed) => choose('data', { ...choices, page: '', ...changed });
   const submit = (event) => {
     event.preventDefault();
-    const { keyspace: { value }, begin: field, rows, level: chosen } = event.target.elements;
-    choose('data', { keyspace: value, begin: value === keyspace.name ? field.value : '', rows: rows.value, level: chosen.value });
+    const fields = Object.fromEntries(new FormData(event.target));
+    change({ ...fields, begin: fields.keyspace === keyspace.name ? fields.begin : '' });
   };
   return html`<section class="card">
     <h1>Data</h1>
@@ -80,29 +107,14 @@ export function Browse({ overview, choices }) {
         onChange=${(event) => event.target.form.requestSubmit()} />
       <label>${isNumbers ? 'From number' : 'Keys that begin with'}<input type="text" name="begin" key=${keyspace.name + begin} defaultValue=${begin}
         inputmode=${isNumbers ? 'numeric' : 'text'} pattern=${isNumbers ? '[0-9]{0,19}' : undefined} placeholder=${isNumbers ? '0' : 'user/ or 0x00ff'} /></label>
-      <${Choice} label="Rows" name="rows" options=${[['', 'all'], ...(isNumbers ? [] : [['tree', 'as a tree']]), ['held', 'of locks and leases']]} value=${choices.rows ?? ''}
+      <${Choice} label="Rows" name="rows" options=${[['', 'all'], ...(isNumbers ? [] : [['tree', 'as folders']]), ['held', 'of locks and leases']]} value=${choices.rows ?? ''}
         onChange=${(event) => event.target.form.requestSubmit()} />
+      ${hasFolders && html`<label>Delimiter<input name="delimiter" size="5" placeholder="/" key=${delimiter} defaultValue=${delimiter} /></label>`}
       <${Choice} label="Consistency" name="level" options=${[['', 'linearizable'], ['eventual', 'eventual: may be stale']]} value=${level}
         onChange=${(event) => event.target.form.requestSubmit()} />
       <button>Show</button>
     </form>
-    ${error && html`<${Message}>${error.message}<//>`}
-    ${isTree && html`<${Tree} key=${`${keyspace.name} ${level} ${begin}`} prefix=${hexOf(begin)} source=${{ keyspace: keyspace.name, level }} onOpen=${setOpened} />`}
-    ${!isTree && !page && !error && html`<p>Asking …</p>`}
-    ${!isTree && page && html`
-      <${Table} caption=${`Rows of ${keyspace.name}`} rows=${page.rows} empty=${isHeld ? `There is no lock and no row of a lease${page.next ? ' among the rows of this page' : ''}.` : begin ? 'No key begins like this.' : 'This keyspace has no rows yet.'} columns=${[
-        ['Key', (row) => html`<button class="plain" onClick=${() => setOpened(row.key.id)}><${Data} of=${row.key} /></button>`, 'key'],
-        ['Value', (row) => html`<${Data} of=${row.value} />`, 'text'],
-        ['Bytes', (row) => row.value.bytes.toLocaleString('en'), 'number'],
-        ['Written', (row) => moment(row.written_ms), 'time'],
-        ['Ends', end, 'time'],
-        ...(page.rows.some((row) => row.lease) ? [['Held by', holder, 'text']] : []),
-      ]} />
-      <div class="tools">
-        <button disabled=${tokens.length === 1} onClick=${() => setTokens(tokens.slice(0, -1))}>Previous page</button>
-        <span>Page ${tokens.length}</span>
-        <button disabled=${!page.next} onClick=${() => setTokens([...tokens, page.next])}>Next page</button>
-      </div>`}
+    <${List} key=${JSON.stringify([list, source])} name=${list} source=${source} wanted=${wanted} onChoose=${change} onOpen=${setOpened} />
     ${opened !== undefined && html`<${Row} keyspace=${keyspace.name} level=${level} id=${opened} overview=${overview} onClose=${() => setOpened()} />`}
   </section>`;
 }
