@@ -7,6 +7,7 @@
 //! | `quota` | `shared` | all nodes know the real use, and refuse by it |
 //! | `ordered` | `shared` | a watch has each change once, by version, with whole transactions |
 //! | `mirror` | `shared` | a mirror has the rows of one moment, which only moves on |
+//! | `positions` | `positions` | offsets, groups and counts agree with the rows, also at a snapshot |
 //! | `locks` | `coordination` | waiters keep their places, and dead ones do not block a lock |
 //! | `endings` | `endings` | a lock that nobody holds becomes free, and a call that has ended sends no write |
 //! | `counters` | `coordination` | the first increment starts the TTL, and later ones keep it |
@@ -32,6 +33,7 @@ pub(crate) mod leader_zones;
 mod locks;
 mod mirror;
 mod ordered;
+mod positions;
 mod quota;
 mod recovery;
 mod ttl;
@@ -56,7 +58,7 @@ use tokio::task::JoinHandle;
 const SHARE: f64 = 0.25;
 
 /// Each of these must have happened in many runs together.
-pub(crate) const COUNTED: [&str; 32] = [
+pub(crate) const COUNTED: [&str; 37] = [
     "ttl/expired",
     "ttl/not-expired",
     "quota/refused",
@@ -64,6 +66,11 @@ pub(crate) const COUNTED: [&str; 32] = [
     "ordered/transactions",
     "ordered/continued",
     "mirror/moments",
+    "positions/offsets",
+    "positions/groups",
+    "positions/counts",
+    "positions/snapshots",
+    "positions/beside-changes",
     "locks/taken",
     "locks/died",
     "endings/taken",
@@ -100,6 +107,8 @@ pub(crate) struct Features {
     pub(crate) quota: bool,
     pub(crate) ordered_watch: bool,
     pub(crate) mirror: bool,
+    /// Scans with an offset or a delimiter, and counts.
+    pub(crate) positions: bool,
     /// The queue of a lock, and counters with a TTL.
     pub(crate) coordination: bool,
     /// Locks and puts of the client library whose calls are cancelled, or lose their answers.
@@ -125,11 +134,12 @@ pub(crate) struct Features {
 
 impl Features {
     /// The ways to make a plan smaller.
-    pub(crate) const REMOVALS: [fn(&mut Self); 15] = [
+    pub(crate) const REMOVALS: [fn(&mut Self); 16] = [
         |features| features.ttl = false,
         |features| features.quota = false,
         |features| features.ordered_watch = false,
         |features| features.mirror = false,
+        |features| features.positions = false,
         |features| features.coordination = false,
         |features| features.endings = false,
         |features| features.recovery = false,
@@ -154,6 +164,7 @@ impl Features {
             quota: has("quota", SHARE),
             ordered_watch: waiting_calls || has("ordered watch", SHARE),
             mirror: has("mirror", SHARE),
+            positions: has("positions", SHARE),
             coordination: waiting_calls || has("coordination", SHARE),
             endings: has("endings", SHARE),
             recovery: has("recovery", SHARE),
@@ -218,6 +229,7 @@ impl Running {
         let has_transactions = features.quota || features.ordered_watch || features.mirror;
         for (keyspace, is_used) in [
             (writes::KEYSPACE, has_transactions || features.ttl),
+            (positions::KEYSPACE, features.positions),
             (recovery::KEYSPACE, features.recovery),
             (damage::KEYSPACE, features.damage),
             (locks::KEYSPACE, features.coordination),
@@ -251,6 +263,9 @@ impl Running {
         }
         if features.mirror {
             this.following.push(spawn(mirror::follow(context(), Arc::clone(&this.mirror))));
+        }
+        if features.positions {
+            this.working.extend(positions::start(&this.context));
         }
         if features.coordination {
             this.working.extend((0..locks::CLIENTS).map(|client| spawn(locks::contend(context(), client))));
