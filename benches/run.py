@@ -5,17 +5,19 @@ Needs Go, Python with venv, micromamba, and what tests/networks needs; sudo asks
 installs the rest into target/figures. Remove that folder to get newer releases of etcd and Valkey, or changed clients.
 
 A run that was interrupted continues with the missing steps. The results of another build or machine are never kept,
-and the pages are written only when all steps have results.
+and the pages are written only when all steps have results. Only --short-ranges replaces one section alone.
 """
 
 import argparse
 import json
+import os
 import subprocess
 import sys
+from pathlib import Path
 
 from figures import page, programs
 from figures.programs import ROOT, WORK
-from figures.steps import STEPS, Json
+from figures.steps import STEPS, Json, short_ranges
 
 # The results that the pages show.
 PUBLISHED = ROOT / "benches/figures/results.json"
@@ -34,6 +36,23 @@ def measure(again: list[str]) -> Json:
             results[name] = step()
             UNFINISHED.write_text(json.dumps(results))
     return results
+
+
+def measure_short_ranges(program: Path, client: Path | None) -> None:
+    programs.prepare_peers()
+    results: Json = json.loads(PUBLISHED.read_text())
+    results["short-ranges"] = short_ranges(program, client)
+    print(page.short_ranges(results))
+    if results["short-ranges"]["is_release"]:
+        publish(results)
+    else:
+        print("The program or the client is not optimized, so the pages stay as they are.")
+
+
+def executable(text: str) -> Path:
+    if not Path(text).is_file() or not os.access(text, os.X_OK):
+        raise argparse.ArgumentTypeError(f"{text} is no program")
+    return Path(text).resolve()
 
 
 def check() -> int:
@@ -59,11 +78,18 @@ def main() -> int:
     mode.add_argument("--again", nargs="+", default=[], choices=STEPS, help="repeat these steps")
     mode.add_argument("--pages", action="store_true", help="only write the pages, from the published results")
     mode.add_argument("--check", action="store_true", help="only check that the pages show the published results")
+    mode.add_argument("--short-ranges", type=executable, metavar="PROGRAM", help="only this step, with this program")
+    parser.add_argument("--client", type=executable, help="for --short-ranges: benches/compare, if it is built already")
     options = parser.parse_args()
+    if options.client and not options.short_ranges:
+        parser.error("--client needs --short-ranges")
     if options.check:
         return check()
     try:
-        publish(json.loads(PUBLISHED.read_text()) if options.pages else measure(options.again))
+        if options.short_ranges:
+            measure_short_ranges(options.short_ranges, options.client)
+        else:
+            publish(json.loads(PUBLISHED.read_text()) if options.pages else measure(options.again))
     except (subprocess.CalledProcessError, programs.Failure) as error:
         print(f"error: {error}", file=sys.stderr)
         return 1

@@ -3,7 +3,7 @@
 use crate::{
     grpc::Channel,
     process::{Servers, free_addresses},
-    shared::{Channels, Leaders, Level, NodeChoice, Nodes, REPLICAS, ScanKind, key_of, ready},
+    shared::{Channels, Leaders, Level, NUMBERED_PAGE_ROWS, NodeChoice, Nodes, REPLICAS, ScanKind, key_of, ready},
 };
 use anyhow::{Context as _, ensure};
 use bytes::Bytes;
@@ -237,6 +237,19 @@ impl Unary {
         };
         let found: RangeResponse = self.node(Level::Linearizable).call("/etcdserverpb.KV/Range", &request).await?;
         Ok(if form == ScanKind::Count { found.count.unsigned_abs() } else { found.kvs.len() as u64 })
+    }
+
+    /// etcd has no offset. This reads all keys up to the end of the page, and then the rows of the page.
+    pub(crate) async fn page(&mut self, offset: u64) -> anyhow::Result<Vec<Bytes>> {
+        let node = self.node(Level::Linearizable);
+        let limit = i64::try_from(offset + NUMBERED_PAGE_ROWS + 1)?;
+        let keys =
+            RangeRequest { key: key_of(0), range_end: "\0".into(), limit, keys_only: true, ..Default::default() };
+        let keys: RangeResponse = node.call("/etcdserverpb.KV/Range", &keys).await?;
+        let Some([first, .., end]) = keys.kvs.get(offset as usize..) else { return Ok(Vec::new()) };
+        let rows = RangeRequest { key: first.key.clone(), range_end: end.key.clone(), ..Default::default() };
+        let rows: RangeResponse = node.call("/etcdserverpb.KV/Range", &rows).await?;
+        Ok(rows.kvs.into_iter().map(|row| row.key).collect())
     }
 
     pub(crate) async fn scan_long(&mut self, numbers: Range<u64>, seen: &AtomicU64) -> anyhow::Result<()> {

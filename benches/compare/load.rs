@@ -5,7 +5,7 @@
 
 use crate::{
     process::{Servers, own_cpu_us, stolen_us},
-    shared::{Level, key_of},
+    shared::{Level, NUMBERED_PAGE_ROWS, key_of},
     system::{Caller, Cluster, Connector},
     workload::{Mix, Operation},
 };
@@ -80,6 +80,17 @@ impl Data {
                 let seen = AtomicU64::new(0);
                 Box::pin(caller.scan_long(first..end, &seen)).await?;
                 Ok(seen.into_inner())
+            }
+            Operation::Rank(number) => {
+                let rank = Box::pin(caller.rank(key_of(number))).await?;
+                ensure!(rank == number, "row {number} has rank {rank}");
+                Ok(1)
+            }
+            Operation::Page(offset) => {
+                let keys = Box::pin(caller.page(offset)).await?;
+                let is_right = keys.len() as u64 == NUMBERED_PAGE_ROWS && keys[0].starts_with(&key_of(offset));
+                ensure!(is_right, "the page at {offset} has {} rows from {:?}", keys.len(), keys.first());
+                Ok(NUMBERED_PAGE_ROWS)
             }
             Operation::ReadModifyWrite(number) => {
                 ensure!(caller.get(key_of(number), Level::Linearizable).await?, "row {number} is missing");

@@ -138,6 +138,11 @@ async fn compare(options: &Options) -> anyhow::Result<()> {
             let started = Running::start(*system, options, dir.path()).await;
             running.insert(*system, started.with_context(|| system.name())?);
         }
+        if let Some(valkey) = running.get(&System::Valkey)
+            && workloads.iter().any(|workload| workload.mix.uses_sorted_sets())
+        {
+            valkey::fill_sorted_sets(&valkey.cluster.addresses, options.rows, options.value_bytes as usize).await?;
+        }
         for workload in &workloads {
             report.rows.extend(measure(workload, &ways, &mut running, options).await?);
         }
@@ -268,10 +273,10 @@ async fn measure(
     running: &mut BTreeMap<System, Running>,
     options: &Options,
 ) -> anyhow::Result<Vec<Row>> {
-    let clients = workload.clients(options.clients as usize);
     let mut ways_to_measure = Vec::new();
     for way in ways.iter().copied().filter(|way| workload.is_for(*way)) {
         let connector = Connector::open(way, &running[&way.system()].cluster).await?;
+        let clients = workload.clients(way, options.clients as usize);
         let mut callers = connector.callers(clients);
         if way == Way::Meridian && matches!(workload.mix, Mix::Update | Mix::Transfer(true)) {
             callers.clear();
@@ -284,8 +289,9 @@ async fn measure(
     }
     let rate = (workload.clients == Clients::Paced).then_some(options.rate);
     for seed in 0..options.rounds {
-        let plan = Plan { mix: workload.mix, clients, length: Duration::from_secs(options.seconds), rate, seed };
         for (connector, callers, row) in &mut ways_to_measure {
+            let length = Duration::from_secs(options.seconds);
+            let plan = Plan { mix: workload.mix, clients: callers.len(), length, rate, seed };
             row.samples.push(round(workload, row.way, &plan, connector, callers, running).await?);
         }
     }

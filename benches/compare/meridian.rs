@@ -3,7 +3,10 @@
 use crate::{
     grpc::Channel,
     process::{Servers, free_addresses},
-    shared::{Channels, Leaders, Level, NodeChoice, Nodes, REPLICAS, STALENESS_MAX, ScanKind, key_of, ready},
+    shared::{
+        Channels, Leaders, Level, NUMBERED_PAGE_ROWS, NodeChoice, Nodes, REPLICAS, STALENESS_MAX, ScanKind, key_of,
+        ready,
+    },
 };
 use anyhow::{Context as _, ensure};
 use bytes::Bytes;
@@ -155,6 +158,11 @@ pub(crate) async fn scan(
         ScanKind::Rows | ScanKind::Count => scan.await?,
     };
     Ok(rows.len() as u64)
+}
+
+pub(crate) async fn page(keyspace: &Keyspace, offset: u64) -> anyhow::Result<Vec<Bytes>> {
+    let rows = keyspace.scan(key_of(0)..).offset(offset).limit(NUMBERED_PAGE_ROWS).await?;
+    Ok(rows.into_iter().map(|row| row.key).collect())
 }
 
 pub(crate) async fn scan_long(keyspace: &Keyspace, numbers: Range<u64>, seen: &AtomicU64) -> anyhow::Result<()> {
@@ -315,6 +323,21 @@ impl Unary {
             rows += page.rows.len() as u64;
             if page.next_page_token.is_empty() {
                 return Ok(rows);
+            }
+            request.page_token = page.next_page_token;
+        }
+    }
+
+    pub(crate) async fn page(&mut self, offset: u64) -> anyhow::Result<Vec<Bytes>> {
+        let limit = Some(NUMBERED_PAGE_ROWS);
+        let mut request = v1::ScanRequest { keyspace: KEYSPACE.to_owned(), offset, limit, ..Default::default() };
+        let mut keys = Vec::new();
+        loop {
+            let page: v1::ScanReply =
+                self.node(&[], Level::Linearizable).call("/meridian.v1.Kv/Scan", &request).await?;
+            keys.extend(page.rows.into_iter().map(|row| row.key));
+            if page.next_page_token.is_empty() {
+                return Ok(keys);
             }
             request.page_token = page.next_page_token;
         }

@@ -5,7 +5,7 @@
 use anyhow::{Context as _, anyhow, bail, ensure};
 use bytes::{Buf as _, Bytes, BytesMut};
 use meridian::env;
-use std::{collections::VecDeque, fmt::Write as _, iter};
+use std::{collections::VecDeque, fmt::Write as _, iter, ops::Range};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpStream,
@@ -20,8 +20,16 @@ const READ_BYTES: usize = 64 << 10;
 /// Room for the count or the length before each word of a command, and for the line ends.
 const FRAMING_BYTES: usize = 16;
 
-/// A text, no text, or the error that the server has sent.
-type Answer = anyhow::Result<Option<Bytes>>;
+/// The result of a command.
+pub(crate) enum Reply {
+    Nothing,
+    Number(u64),
+    Text(Bytes),
+    Texts(Vec<Bytes>),
+}
+
+/// A reply, or the error that the server has sent.
+type Answer = anyhow::Result<Reply>;
 
 pub(crate) struct Connection {
     stream: TcpStream,
@@ -119,26 +127,48 @@ fn encode(words: &[&[u8]]) -> BytesMut {
     encoded
 }
 
+/// The first line, without its end. `None` if it is not complete.
+fn first_line(received: &[u8]) -> anyhow::Result<Option<&str>> {
+    let end = received.windows(2).position(|two| two == b"\r\n");
+    end.map(|end| std::str::from_utf8(&received[..end]).context("a line that is not text")).transpose()
+}
+
+/// The place of the text whose length stands at `at`. `None` if it is not complete.
+fn find_text(received: &[u8], at: usize) -> anyhow::Result<Option<Range<usize>>> {
+    let Some(line) = first_line(&received[at..])? else { return Ok(None) };
+    let length: usize = line.trim_start_matches('$').parse().context("the length of a text")?;
+    let start = at + line.len() + 2;
+    Ok((start + length + 2 <= received.len()).then_some(start..start + length))
+}
+
 /// Removes the first answer from the received bytes. `None` if it is not complete.
 fn take_answer(received: &mut BytesMut) -> anyhow::Result<Option<Answer>> {
-    let Some(end) = received.windows(2).position(|two| two == b"\r\n") else { return Ok(None) };
-    let line = std::str::from_utf8(&received[..end]).context("a line that is not text")?;
-    let line_bytes = end + 2;
+    let Some(line) = first_line(received)? else { return Ok(None) };
+    let mut end = line.len() + 2;
     let answer = match line.split_at_checked(1).context("an empty answer")? {
-        ("+", _) | ("$", "-1") => Ok(None),
+        ("+", _) | ("$", "-1") => Ok(Reply::Nothing),
         ("-", why) => Err(anyhow!("Valkey says: {why}")),
-        ("$", length) => {
-            let length: usize = length.parse().context("the length of an answer")?;
-            if received.len() < line_bytes + length + 2 {
-                return Ok(None);
-            }
-            received.advance(line_bytes);
-            let text = received.split_to(length).freeze();
+        (":", number) => Ok(Reply::Number(number.parse().context("a number")?)),
+        ("$", _) => {
+            let Some(place) = find_text(received, 0)? else { return Ok(None) };
+            received.advance(place.start);
+            let text = received.split_to(place.len()).freeze();
             received.advance(2);
-            return Ok(Some(Ok(Some(text))));
+            return Ok(Some(Ok(Reply::Text(text))));
+        }
+        ("*", count) => {
+            let count = count.parse().context("the length of a list")?;
+            let mut places = Vec::with_capacity(count);
+            for _ in 0..count {
+                let Some(place) = find_text(received, end)? else { return Ok(None) };
+                end = place.end + 2;
+                places.push(place);
+            }
+            let list = received.split_to(end).freeze();
+            return Ok(Some(Ok(Reply::Texts(places.into_iter().map(|place| list.slice(place)).collect()))));
         }
         (other, _) => bail!("an answer that begins with {other:?}"),
     };
-    received.advance(line_bytes);
+    received.advance(end);
     Ok(Some(answer))
 }

@@ -19,6 +19,9 @@ const CHECK_EVERY: Duration = Duration::from_millis(50);
 /// Maximum age of the state that a bounded read may see.
 pub(crate) const STALENESS_MAX: Duration = Duration::from_secs(1);
 
+/// Rows of a page that is found by its position.
+pub(crate) const NUMBERED_PAGE_ROWS: u64 = 20;
+
 /// Consistency level of a read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Level {

@@ -6,7 +6,7 @@ use crate::{
     etcd, meridian,
     process::{Servers, free_addresses},
     resp::Pipeline,
-    shared::{Channels, Level, Nodes, REPLICAS, ScanKind, ready},
+    shared::{Channels, Level, Nodes, REPLICAS, ScanKind, key_of, ready},
     valkey,
 };
 use anyhow::Context as _;
@@ -139,7 +139,7 @@ impl Way {
         self.can_scan()
     }
 
-    /// Whether the system has range queries.
+    /// Whether the system has ranges of keys. Valkey has ranges only within a sorted set.
     pub(crate) const fn can_scan(self) -> bool {
         matches!(self.system(), System::Meridian | System::MeridianEtcd | System::Etcd)
     }
@@ -274,7 +274,25 @@ impl Caller {
             Self::Meridian(rows, _) => meridian::scan(&rows.keyspace, form, range, limit).await,
             Self::MeridianUnary(unary) => unary.scan(form, range, limit).await,
             Self::Etcd(unary) => unary.scan(form, range, limit).await,
-            Self::Valkey(_) => anyhow::bail!("there are no ranges over its keys"),
+            Self::Valkey(valkey) => valkey.scan(&range.0, limit).await,
+        }
+    }
+
+    /// The number of rows before a key.
+    pub(crate) async fn rank(&mut self, key: Bytes) -> anyhow::Result<u64> {
+        match self {
+            Self::Valkey(valkey) => valkey.rank(&key).await,
+            _ => self.scan(ScanKind::Count, (key_of(0), key), 0).await,
+        }
+    }
+
+    /// Reads the page of rows at an offset. Returns their keys, which Valkey's values follow.
+    pub(crate) async fn page(&mut self, offset: u64) -> anyhow::Result<Vec<Bytes>> {
+        match self {
+            Self::Meridian(rows, _) => meridian::page(&rows.keyspace, offset).await,
+            Self::MeridianUnary(unary) => unary.page(offset).await,
+            Self::Etcd(unary) => unary.page(offset).await,
+            Self::Valkey(valkey) => valkey.page(offset).await,
         }
     }
 

@@ -17,6 +17,11 @@ const HOT_ROWS: u64 = 10;
 /// Most rows in a scan of YCSB E.
 const SHORT_SCAN_ROWS_MAX: u32 = 100;
 
+/// The offsets of pages vary by this many rows.
+const OFFSET_SPREAD: u64 = 500;
+/// Clients of etcd's ranks and pages. It walks the keys, so the requests of more clients would outlast a round.
+const KEY_WALKERS: usize = 4;
+
 /// One workload.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub(crate) struct Workload {
@@ -49,6 +54,12 @@ pub(crate) enum Mix {
     Scan(ScanKind, u32),
     /// A scan of this many rows, in several requests.
     LongScan(u64),
+    /// The number of rows before a key.
+    Rank,
+    /// A page at an offset, at the beginning of all rows.
+    NearPage,
+    /// The same in their middle.
+    FarPage,
     /// YCSB A, B and C: the percentage of reads, the others are writes. Some keys are much more popular than others.
     ReadWrite(u32),
     /// YCSB D: reads of recently inserted rows, and some inserts.
@@ -78,6 +89,8 @@ pub(crate) enum Operation {
     /// A scan of a range of numbers, without the second one, with a limit.
     Scan(ScanKind, (u64, u64), u32),
     LongScan(u64, u64),
+    Rank(u64),
+    Page(u64),
     ReadModifyWrite(u64),
     Transact([u64; 2]),
     Update(u64),
@@ -113,6 +126,9 @@ pub(crate) const ALL: &[Workload] = &[
     of("scan-reverse", "last 100 rows of 10,000, 16 clients", Mix::Scan(ScanKind::Reverse, 100), Clients::Few),
     of("scan-keys", "1,000 keys without values, 16 clients", Mix::Scan(ScanKind::Keys, 1_000), Clients::Few),
     of("count", "count of 10,000 rows, 16 clients", Mix::Scan(ScanKind::Count, 10_000), Clients::Few),
+    of("rank", "rank of a random key", Mix::Rank, Clients::Many),
+    of("near-page", "20 rows at a small offset", Mix::NearPage, Clients::Many),
+    of("far-page", "20 rows at the middle offset", Mix::FarPage, Clients::Many),
     of("one-put", "put, one client", Mix::Put, Clients::One),
     of("one-get", "get, linearizable, one client", Mix::Get(Level::Linearizable), Clients::One),
     of("one-transact", "transaction, one client", Mix::Transact, Clients::One),
@@ -131,7 +147,11 @@ impl Workload {
         if self.mix.counts_rows() { "rows" } else { "ops" }
     }
 
-    pub(crate) fn clients(&self, many: usize) -> usize {
+    pub(crate) fn clients(&self, way: Way, many: usize) -> usize {
+        if matches!(way, Way::Etcd | Way::MeridianEtcd) && matches!(self.mix, Mix::Rank | Mix::NearPage | Mix::FarPage)
+        {
+            return many.min(KEY_WALKERS);
+        }
         match self.clients {
             Clients::Many | Clients::Paced => many,
             Clients::Few => many.min(SCANNERS),
@@ -142,6 +162,7 @@ impl Workload {
 
     pub(crate) const fn is_for(&self, way: Way) -> bool {
         match self.mix {
+            _ if self.mix.uses_sorted_sets() => true,
             Mix::Get(level) => way.can_read(level),
             Mix::Scan(..) | Mix::LongScan(_) | Mix::ShortScans => way.can_scan(),
             Mix::Transact | Mix::TransactApart | Mix::Update => way.can_transact(),
@@ -152,6 +173,11 @@ impl Workload {
 }
 
 impl Mix {
+    /// Whether Valkey takes part with its sorted sets.
+    pub(crate) const fn uses_sorted_sets(self) -> bool {
+        matches!(self, Self::Scan(ScanKind::Rows, ..=SHORT_SCAN_ROWS_MAX) | Self::Rank | Self::NearPage | Self::FarPage)
+    }
+
     /// Whether rows are counted instead of operations.
     pub(crate) const fn counts_rows(self) -> bool {
         matches!(self, Self::Scan(..) | Self::LongScan(_))
@@ -180,6 +206,9 @@ impl Mix {
                 let first = rng.random_range(0..rows.saturating_sub(count).max(1));
                 Operation::LongScan(first, first + count)
             }
+            Self::Rank => Operation::Rank(rng.random_range(1..rows)),
+            Self::NearPage => Operation::Page(rng.random_range(0..OFFSET_SPREAD)),
+            Self::FarPage => Operation::Page(rows / 2 + rng.random_range(0..OFFSET_SPREAD)),
             Self::ReadWrite(reads) if dice < reads => Operation::Get(skewed(rng), Level::Linearizable),
             Self::ReadWrite(_) => Operation::Put(skewed(rng)),
             Self::Latest | Self::ShortScans if dice >= 95 => Operation::Insert,

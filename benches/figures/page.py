@@ -6,7 +6,7 @@ from pathlib import Path
 
 from figures.charts import Panel, bars
 from figures.programs import ROOT, Failure
-from figures.steps import Json
+from figures.steps import SHORT_RANGE_WAYS, SHORT_RANGES, Json
 
 NAMES = {
     "meridian": "Meridian, Rust library",
@@ -79,9 +79,27 @@ def etcd_client(results: Json) -> str:
 
 
 def ranges(results: Json) -> str:
-    workloads = ("scan-10", "scan-1000", "scan-100000")
+    workloads = ("scan-1000", "scan-100000")
     rows = [[NAMES[way], *rates_of(results["rates"][way], *workloads)] for way in WITH_RANGES]
-    return table(["rows per second in scans of", "10 rows", "1,000 rows", "100,000 rows"], rows)
+    return table(["rows per second in scans of", "1,000 rows", "100,000 rows"], rows)
+
+
+def short_ranges(results: Json) -> str:
+    if "short-ranges" not in results:
+        return "No figures of a release build are published."
+    step = results["short-ranges"]
+    columns = ["get", "scan of 10 rows", "rank", "near page", "far page"]
+    parts = []
+    for title, figure in (("CPU of the servers, µs", "servers_cpu_us"), ("per second", "per_second")):
+        rows = []
+        for way in SHORT_RANGE_WAYS:
+            rows.append([NAMES[way], *(number(step["rates"][way][name][figure]) for name in SHORT_RANGES)])
+        parts.append(table([title, *columns], rows))
+    known = step["facts"]
+    if known != results["facts"]:
+        releases = f"Meridian {known['meridian']}, etcd {known['etcd']} and Valkey {known['valkey']}"
+        parts.append(f"This section is of {releases}, on {known['cores']} cores: {known['processor']}.")
+    return "\n\n".join(parts)
 
 
 def beside_scans(results: Json) -> str:
@@ -206,6 +224,7 @@ def render(results: Json) -> dict[Path, str]:
         costs,
         libraries,
         etcd_client,
+        short_ranges,
         ranges,
         beside_scans,
         partitions,

@@ -62,16 +62,15 @@ def processor() -> str:
     return names[0].replace("(R)", "") if names else platform.machine()
 
 
-def prepare() -> dict[str, str | int]:
-    """Returns the facts that all figures on the page have in common."""
-    for tool in ("cargo", "go", "micromamba", "ip"):
+def require(*tools: str) -> None:
+    for tool in tools:
         if not shutil.which(tool):
             raise Failure(f"install {tool}")
+
+
+def prepare_peers() -> None:
+    require("go", "micromamba")
     WORK.mkdir(parents=True, exist_ok=True)
-    run("cargo", "build", "--release")
-    # `cargo bench` may replace this file with one that has the features of the tests.
-    shutil.copy(ROOT / "target/release/meridian", MERIDIAN)
-    run(*COMPARE, "--no-run")
     if not ETCD.exists():
         build_etcd()
     if not VALKEY.exists():
@@ -80,14 +79,32 @@ def prepare() -> dict[str, str | int]:
     link = ETCD.parent / VALKEY.name
     link.unlink(missing_ok=True)
     link.symlink_to(VALKEY)
+
+
+def prepare() -> dict[str, str | int]:
+    """Returns the facts that all figures on the page have in common."""
+    require("cargo", "ip")
+    prepare_peers()
+    run("cargo", "build", "--release")
+    # `cargo bench` may replace this file with one that has the features of the tests.
+    shutil.copy(ROOT / "target/release/meridian", MERIDIAN)
+    run(*COMPARE, "--no-run")
     run("go", "-C", "benches/etcd", "build", "-o", ETCD_CLIENT)
     run(ROOT / "clients/test.sh", "go", "typescript", "java", "--collect-only")
     if not list(PYTHON.parents[1].glob("lib/*/site-packages/meridian_kv")):
         run(sys.executable, "-m", "venv", PYTHON.parents[1])
         run(PYTHON, "-m", "pip", "install", "--quiet", ROOT / "clients/python")
+    return facts(MERIDIAN)
+
+
+def is_optimized(program: Path) -> bool:
+    return "not optimized" not in run(program, "dev", "--demo")
+
+
+def facts(program: Path) -> dict[str, str | int]:
     return {
-        "meridian": version_of(MERIDIAN),
-        "sha256": hashlib.sha256(MERIDIAN.read_bytes()).hexdigest(),
+        "meridian": version_of(program),
+        "sha256": hashlib.sha256(program.read_bytes()).hexdigest(),
         "etcd": version_of(ETCD),
         "valkey": version_of(VALKEY),
         "processor": processor(),

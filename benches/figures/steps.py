@@ -9,30 +9,37 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from figures import large
+from figures import large, programs
 from figures.programs import CLIENTS, COMPARE, ETCD, ETCD_CLIENT, MERIDIAN, PYTHON, ROOT, VALKEY, WORK, Failure, run
 
 Json = dict[str, Any]
 
 ROUNDS = 3
-WORKLOADS = "put,get,get-eventual,one-put,transfer,scan-10,scan-1000,scan-100000"
+WORKLOADS = "put,get,get-eventual,one-put,transfer,scan-1000,scan-100000"
+SHORT_RANGES = ("get", "scan-10", "rank", "near-page", "far-page")
+SHORT_RANGE_WAYS = ("meridian", "meridian-unary", "etcd", "valkey-pipelined", "valkey")
 # The programs of benches/clients use these rows of the keyspace `rates`.
 CLIENT_ROWS = 100_000
 CLIENT_VALUE = "v" * 256
 CLIENT_PORT = 17_470
 
 
-def compare(flags: str, *paths: Path) -> Json:
+def compare(flags: str, *paths: Path, seconds: int = 2, program: Path = MERIDIAN, client: Path | None = None) -> Json:
     folder = WORK / "compare"
-    run(*COMPARE, "--", "--seconds", "2", *flags.split(), *paths, "--binary", MERIDIAN, "--dir", folder)
+    command = (str(client), "--bench") if client else (*COMPARE, "--")
+    run(*command, "--seconds", str(seconds), *flags.split(), *paths, "--binary", program, "--dir", folder)
     report: Json = json.loads((folder / "results.json").read_text())
     return report
 
 
 def rates(flags: str, *paths: Path) -> Json:
+    return medians_of(compare(f"--rounds {ROUNDS} {flags}", *paths))
+
+
+def medians_of(report: Json) -> Json:
     """By client, and then by workload."""
     found: Json = {}
-    for result in compare(f"--rounds {ROUNDS} {flags}", *paths)["results"]:
+    for result in report["results"]:
         rounds = result["rounds"]
         errors = [one["first_error"] for one in rounds if one["errors"]]
         if errors:
@@ -41,6 +48,22 @@ def rates(flags: str, *paths: Path) -> Json:
         medians = {name: statistics.median(one[name] for one in rounds) for name in names}
         found.setdefault(result["way"], {})[result["workload"]] = medians
     return found
+
+
+def short_ranges(program: Path = MERIDIAN, client: Path | None = None) -> Json:
+    """This step can run alone, so it has facts of its own."""
+    flags = f"--rounds {ROUNDS} --only {','.join(SHORT_RANGE_WAYS)} --workloads {','.join(SHORT_RANGES)}"
+    is_optimized = programs.is_optimized(program)
+    report = compare(flags, seconds=1, program=program, client=client)
+    found = medians_of(report)
+    for way, each in found.items():
+        if not all(figures["per_second"] for figures in each.values()):
+            raise Failure(f"{way} has answered nothing in most rounds of a workload; the machine is too busy")
+        # `compare` counts the rows of scans, and these tables count requests.
+        each["scan-10"]["per_second"] /= 10
+        each["scan-10"]["servers_cpu_us"] *= 10
+    is_release = is_optimized and not report["settings"]["debug_build"]
+    return {"facts": programs.facts(program), "is_release": is_release, "rates": found}
 
 
 def encrypted() -> Json:
@@ -91,8 +114,8 @@ def networks(flags: str) -> Json:
     """By row, and then by store and client."""
     file = WORK / "networks.json"
     as_root = [] if os.geteuid() == 0 else ["sudo", f"PATH={os.environ['PATH']}"]
-    programs = ("--meridian", MERIDIAN, "--etcd", ETCD)
-    run(*as_root, ROOT / "benches/networks.py", *flags.split(), *programs, "--json", file, is_quiet=False)
+    stores = ("--meridian", MERIDIAN, "--etcd", ETCD)
+    run(*as_root, ROOT / "benches/networks.py", *flags.split(), *stores, "--json", file, is_quiet=False)
     names = {f"{MERIDIAN} with rust": "meridian", f"{MERIDIAN} with etcd": "meridian-etcd", str(ETCD): "etcd"}
     rows = json.loads(file.read_text())
     return {row: {names.get(label, label): found for label, found in rows[row].items()} for row in rows}
@@ -100,6 +123,7 @@ def networks(flags: str) -> Json:
 
 STEPS: dict[str, Callable[[], Json]] = {
     "rates": partial(rates, f"--workloads {WORKLOADS}"),
+    "short-ranges": short_ranges,
     "partitions": partial(rates, "--only meridian --partitions 64 --workloads put,get,transfer,scan-1000"),
     "tls": encrypted,
     "memory": memory,
