@@ -1,4 +1,4 @@
-//! Runs the commands of docs/use/tutorial.md in one shell, and compares what they print with the page.
+//! Runs the commands of docs/use/tutorial.md and ranges.md, each page in one shell, and compares what they print with it.
 //!
 //! In a `console` block of the page, `$ ` begins a command, and the lines below it are its output. `…` matches any text
 //! within a line. A command with the comment `# repeat` runs again until its output matches. All others run once.
@@ -17,7 +17,8 @@ use std::{
 };
 use tokio::time::Instant;
 
-const PAGE: &str = include_str!("../../../docs/use/tutorial.md");
+const RANGES: &str = include_str!("../../../docs/use/ranges.md");
+const TUTORIAL: &str = include_str!("../../../docs/use/tutorial.md");
 /// The shell prints this line after each command.
 const DONE: &str = "-- done --";
 const REPEAT_EVERY: Duration = Duration::from_millis(100);
@@ -104,16 +105,7 @@ impl Drop for Shell {
     }
 }
 
-#[test]
-fn the_commands_of_the_tutorial_print_what_it_shows() {
-    let (dir, ports) = (tempfile::tempdir().unwrap(), Ports::reserve());
-    let mut page = PAGE.to_owned();
-    for node in 0..3 {
-        page = page.replace(&format!("127.0.0.1:717{node}"), &ports.address(node));
-    }
-    let examples = examples(&page);
-    assert!(examples.len() > 30, "only {} commands were found", examples.len());
-    let mut shell = Shell::start(dir.path());
+fn run_all(shell: &mut Shell, examples: Vec<Example<'_>>) {
     for Example { command, output } in examples {
         let deadline = Instant::now() + PATIENCE;
         loop {
@@ -129,6 +121,33 @@ fn the_commands_of_the_tutorial_print_what_it_shows() {
             thread::sleep(REPEAT_EVERY);
         }
     }
+}
+
+#[test]
+fn the_commands_of_the_tutorial_print_what_it_shows() {
+    let (dir, ports) = (tempfile::tempdir().unwrap(), Ports::reserve());
+    let mut page = TUTORIAL.to_owned();
+    for node in 0..3 {
+        page = page.replace(&format!("127.0.0.1:717{node}"), &ports.address(node));
+    }
+    let examples = examples(&page);
+    assert!(examples.len() > 30, "only {} commands were found", examples.len());
+    let mut shell = Shell::start(dir.path());
+    run_all(&mut shell, examples);
+}
+
+#[test]
+fn the_recipes_for_ranges_print_what_their_page_shows() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut shell = Shell::start(dir.path());
+    let started = shell.run(
+        "PATH=$PWD/target/demo:$PATH; mkfifo ready; meridian dev --base-port 0 -o json >ready 2>log & head -1 ready",
+    );
+    let ready: serde_json::Value = serde_json::from_str(&started[0]).unwrap();
+    shell.run(&format!("export MERIDIAN_ENDPOINTS={}", ready["endpoints"][0]));
+    let examples = examples(RANGES);
+    assert!(examples.len() > 30, "only {} commands were found", examples.len());
+    run_all(&mut shell, examples);
 }
 
 #[test]
