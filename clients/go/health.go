@@ -135,7 +135,7 @@ func (l *link) sweep(h *health, now time.Time) bool {
 	case !l.closeAt.IsZero():
 		return !hasCalls || now.After(l.closeAt)
 	case l.isRetired.Load():
-		return !hasCalls && l.watches.Load() == 0
+		return !hasCalls && l.streams.Load() == 0
 	}
 	return now.Sub(h.usedAt) > unusedMax && l != l.nodes.current.Load()
 }
@@ -160,7 +160,7 @@ func (l *link) isPingDue(h *health, now time.Time) bool {
 	every := idlePingEvery
 	if l.wantsPing.Load() || max(h.silence, h.oldest) >= pingAfter {
 		every = pingAfter
-	} else if l.watches.Load() > 0 {
+	} else if l.streams.Load() > 0 {
 		every = watchPingEvery
 	}
 	return now.Sub(h.pingedAt) >= every

@@ -38,6 +38,8 @@ type leaderList struct {
 	// Nil until the first fetch has succeeded.
 	known      atomic.Pointer[pb.ListLeadersReply]
 	partitions atomic.Pointer[pb.ListPartitionsReply]
+	// The number of further reads of ranges that name no partition, if it is positive.
+	unroutedReads atomic.Int32
 	// Set during a fetch and the pause after it. Only that goroutine uses `pause`.
 	isBusy atomic.Bool
 	pause  time.Duration
@@ -70,17 +72,51 @@ func (ls *leaders) route(keyspace string, key []byte) route {
 	if ls.client.settings.isOneConnection {
 		return route{}
 	}
-	way := route{list: ls.list(keyspace)}
-	known := way.list.known.Load()
+	list := ls.list(keyspace)
+	known := list.known.Load()
 	if known.GetHashed() {
 		hash := sha256.Sum256(key)
 		key = hash[:8]
 	}
-	if way.node = containing(known.GetRanges(), key).GetNode(); way.node == 0 {
-		way.list.refresh()
+	partition := containing(list.partitions.Load().GetPartitions(), key).GetId()
+	return ls.routeTo(list, known, containing(known.GetRanges(), key).GetNode(), partition)
+}
+
+// edge says where the read of a range begins.
+type edge int
+
+const (
+	lowerEdge edge = iota
+	upperEdge
+	// Only nodes read page tokens.
+	unknownEdge
+)
+
+// rangeRoute returns the way to the leader of the first rows of a read. It leads home if they may have several leaders.
+func (ls *leaders) rangeRoute(keyspace string, keys *pb.KeyRange, begin edge) route {
+	if ls.client.settings.isOneConnection {
+		return route{}
+	}
+	list := ls.list(keyspace)
+	known := list.known.Load()
+	if known.GetHashed() {
+		// Each partition has rows of each range.
+		keys = nil
+		begin = unknownEdge
+	}
+	leader := atEdge(known.GetRanges(), keys, begin)
+	if begin == unknownEdge && leader != atEdge(known.GetRanges(), keys, upperEdge) {
+		return route{}
+	}
+	return ls.routeTo(list, known, leader.GetNode(), 0)
+}
+
+func (ls *leaders) routeTo(list *leaderList, known *pb.ListLeadersReply, node, partition uint64) route {
+	way := route{list: list, node: node}
+	if node == 0 {
+		list.refresh()
 		return way
 	}
-	partition := containing(way.list.partitions.Load().GetPartitions(), key).GetId()
 	address := known.Addresses[way.node]
 	if home := ls.client.nodes.current.Load(); address == home.address || address == home.target {
 		way.target = home.target
@@ -121,6 +157,28 @@ func (r route) confirm(node uint64, err *Error) {
 	if r.node != 0 && (node != 0 && node != r.node || err != nil && err.blamesNode()) {
 		r.list.refresh()
 	}
+}
+
+// confirmRange is confirm for a read that several partitions may have answered.
+func (r route) confirmRange(reply *pb.Reply, err *Error) {
+	r.confirm(0, err)
+	reads := reply.GetScan().GetReads()
+	if count := reply.GetCount(); count != nil {
+		reads = count.Reads
+	}
+	// A former leader answers as a follower.
+	hasLed := func(read *pb.ReadInfo) bool { return read.Node == r.node && read.Role != pb.Role_ROLE_FOLLOWER }
+	if r.node != 0 && len(reads) > 0 && !slices.ContainsFunc(reads, hasLed) {
+		r.list.refresh()
+	}
+}
+
+// atEdge returns the range with the highest of some keys for upperEdge, and otherwise that with the lowest.
+func atEdge[R interface{ GetStart() []byte }](ranges []R, keys *pb.KeyRange, which edge) R {
+	if which != upperEdge || len(ranges) == 0 {
+		return containing(ranges, keys.GetLower().GetKey())
+	}
+	return ranges[sort.Search(len(ranges)-1, func(at int) bool { return isBeyond(ranges[at+1].GetStart(), keys.GetUpper()) })]
 }
 
 // containing returns the range with this position, or nil if there are none. The first begins with the lowest position.

@@ -45,7 +45,7 @@ type link struct {
 	roundTrip atomic.Int64
 	// As the latest ping has reported it.
 	featureLevel         atomic.Uint32
-	watches              atomic.Int32
+	streams              atomic.Int32
 	wantsPing, isPinging atomic.Bool
 	isSilent             atomic.Bool
 	// Whether the node has refused the token, and the source has another one.
@@ -152,7 +152,7 @@ func (l *link) invoke(ctx context.Context, m method) *Error {
 	return errorOfStatus(l.address, err)
 }
 
-// retire closes the link when its attempts and watches have ended, or after the limit if that is not 0.
+// retire closes the link when its attempts and streams have ended, or after the limit if that is not 0.
 func (l *link) retire(limit time.Duration) {
 	l.mu.Lock()
 	defer l.mu.Unlock()

@@ -170,7 +170,7 @@ func (l *link) expire(a *attempt) {
 	l.abandon(a, &Error{Kind: ErrDeadlineExceeded, Message: l.address + " has not answered in time", isLocal: true})
 }
 
-// encodedCodec passes on messages that are encoded already. It is an option of the pipeline alone.
+// encodedCodec passes on messages that are encoded already. It is an option of single calls.
 type encodedCodec struct{}
 
 // Name is empty, so that the content type stays application/grpc.

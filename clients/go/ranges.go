@@ -1,57 +1,74 @@
 package meridian
 
 import (
-	"context"
-	"encoding/hex"
-	"iter"
+	"bytes"
 
 	pb "github.com/meridian-kv/meridian/clients/go/meridianv1"
 )
 
-// The most rows in one answer.
-const pageRowsMax = 10_000
-
-// Range is a range of keys. Make it with [All], [Prefix], [Between] or [From]. The zero value is refused.
+// Range is a range of keys. Make it with [All], [Prefix], [Between] or [From], and narrow it with [Range.From],
+// [Range.After], [Range.To] and [Range.Through]. The zero value is refused.
 type Range struct {
-	keys                *pb.KeyRange
+	// The range has the keys between the bounds that begin with the prefix. Copies share the bounds, which never change.
+	bounds              *pb.KeyRange
+	prefix, delimiter   string
 	isReverse, keysOnly bool
 	limit               *uint64
+	offset              int
 }
 
 // All has all keys.
-func All() Range { return Range{keys: &pb.KeyRange{}} }
+func All() Range { return Range{bounds: &pb.KeyRange{}} }
 
 // From has this key and all higher ones.
-func From(start string) Range {
-	r := All()
-	if start != "" {
-		r.keys.Lower = &pb.Bound{Key: []byte(start), Inclusive: true}
-	}
-	return r
-}
+func From(start string) Range { return All().From(start) }
 
 // Between has the keys from start on that are lower than end.
-func Between(start, end string) Range {
-	r := From(start)
-	r.keys.Upper = &pb.Bound{Key: []byte(end)}
-	return r
-}
+func Between(start, end string) Range { return From(start).To(end) }
 
 // Only has one key.
-func Only(key string) Range {
-	r := Between(key, key)
-	r.keys.Upper.Inclusive = true
+func Only(key string) Range { return From(key).Through(key) }
+
+// Prefix has the keys that begin with these bytes.
+func Prefix(prefix string) Range { return Range{bounds: &pb.KeyRange{}, prefix: prefix} }
+
+// From keeps this key and the higher ones. No bound changes its meaning with [Range.Reverse].
+func (r Range) From(key string) Range {
+	if key == "" {
+		return r
+	}
+	return r.narrow(&pb.Bound{Key: []byte(key), Inclusive: true}, nil)
+}
+
+// After keeps the keys that are higher than this one.
+func (r Range) After(key string) Range { return r.narrow(&pb.Bound{Key: []byte(key)}, nil) }
+
+// To keeps the keys that are lower than this one.
+func (r Range) To(key string) Range { return r.narrow(nil, &pb.Bound{Key: []byte(key)}) }
+
+// Through keeps this key and the lower ones.
+func (r Range) Through(key string) Range {
+	return r.narrow(nil, &pb.Bound{Key: []byte(key), Inclusive: true})
+}
+
+func (r Range) narrow(lower, upper *pb.Bound) Range {
+	if r.bounds != nil {
+		r.bounds = &pb.KeyRange{Lower: tighter(r.bounds.Lower, lower, 1), Upper: tighter(r.bounds.Upper, upper, -1)}
+	}
 	return r
 }
 
-// Prefix has the keys that begin with these bytes.
-func Prefix(prefix string) Range {
-	for end := []byte(prefix); len(end) > 0; end = end[:len(end)-1] {
-		if end[len(end)-1]++; end[len(end)-1] != 0 {
-			return Between(prefix, string(end))
-		}
+// tighter returns the bound that leaves fewer keys. `inward` is 1 for lower bounds, and -1 for upper ones.
+func tighter(a, b *pb.Bound, inward int) *pb.Bound {
+	if a == nil {
+		return b
+	} else if b == nil {
+		return a
 	}
-	return From(prefix)
+	if order := bytes.Compare(a.Key, b.Key); order == inward || order == 0 && !a.Inclusive {
+		return a
+	}
+	return b
 }
 
 // Reverse makes scans and pages begin with the highest key.
@@ -67,144 +84,70 @@ func (r Range) Limit(rows int) Range {
 	return r
 }
 
-func (r Range) contains(key string) bool {
-	lower, upper := r.keys.Lower, r.keys.Upper
-	return key >= string(lower.GetKey()) &&
-		(upper == nil || key < string(upper.Key) || upper.Inclusive && key == string(upper.Key))
+// Offset makes a scan, or the first page, skip this number of rows in its order. The nodes do not read them, except in a
+// hashed keyspace, where the most is 10,000. It needs feature level 6, and excludes [Range.Delimiter].
+func (r Range) Offset(rows int) Range { r.offset = rows; return r }
+
+// Delimiter makes scans and pages return only the first row of each group, in their order. Keys that agree up to the first
+// delimiter after the [Prefix] are a group. With [Range.KeysOnly], a key ends after that delimiter, as the name of a folder.
+// An empty delimiter makes no groups. It needs feature level 6.
+func (r Range) Delimiter(delimiter string) Range { r.delimiter = delimiter; return r }
+
+// keyRange intersects the prefix with the bounds, because nodes before release 0.6 take only one of them. Inverted bounds
+// stay, so that the node refuses them.
+func (r Range) keyRange() *pb.KeyRange {
+	if r.prefix == "" || isInverted(r.bounds) {
+		return r.bounds
+	}
+	keys := r.narrow(&pb.Bound{Key: []byte(r.prefix), Inclusive: true}, endOfPrefix(r.prefix)).bounds
+	if isInverted(keys) {
+		return Between(r.prefix, r.prefix).bounds
+	}
+	return keys
 }
 
-// check refuses the zero value, and a limit where it would be ignored.
-func (r Range) check(allowsLimit bool) *Error {
-	if r.keys == nil {
+// endOfPrefix returns nil if all higher keys have the prefix.
+func endOfPrefix(prefix string) *pb.Bound {
+	for end := []byte(prefix); len(end) > 0; end = end[:len(end)-1] {
+		if end[len(end)-1]++; end[len(end)-1] != 0 {
+			return &pb.Bound{Key: end}
+		}
+	}
+	return nil
+}
+
+func isInverted(keys *pb.KeyRange) bool {
+	return keys.Upper != nil && bytes.Compare(keys.Lower.GetKey(), keys.Upper.Key) > 0
+}
+
+// isBeyond reports whether an upper bound, which may be nil, excludes a key.
+func isBeyond(key []byte, upper *pb.Bound) bool {
+	order := bytes.Compare(key, upper.GetKey())
+	return upper != nil && (order > 0 || order == 0 && !upper.Inclusive)
+}
+
+// rangeUse says which options of a range a call obeys.
+type rangeUse int
+
+const (
+	forKeys rangeUse = iota
+	forTransaction
+	forScan
+)
+
+// check refuses the zero value, and options that the call would ignore.
+func (r Range) check(use rangeUse) *Error {
+	switch {
+	case r.bounds == nil:
 		return invalid("range", "make the range with All, Prefix, Between or From")
-	} else if r.limit != nil && (!allowsLimit || *r.limit == 0) {
+	case r.limit != nil && (use == forKeys || *r.limit == 0):
 		return invalid("limit", "a limit must be positive, and only scans and pages can have one")
+	case r.offset < 0:
+		return invalid("offset", "an offset must not be negative")
+	case r.offset > 0 && use != forScan:
+		return invalid("offset", "only scans and pages outside transactions can have an offset")
+	case r.delimiter != "" && use != forScan:
+		return invalid("delimiter", "only scans and pages outside transactions can have a delimiter")
 	}
 	return nil
-}
-
-func (k Keyspace) scanRequest(keys Range, r *reading) *pb.ScanRequest {
-	scan := &pb.ScanRequest{
-		Keyspace: k.name, Range: keys.keys, Limit: keys.limit, KeysOnly: keys.keysOnly, Options: &r.options,
-	}
-	if keys.isReverse {
-		scan.Order = pb.Order_ORDER_DESCENDING
-	}
-	return scan
-}
-
-// nextPage reads a page, and moves the request on to the next one.
-func (r *reading) nextPage(c call, scan *pb.ScanRequest) (*pb.ScanReply, *Error) {
-	reply, err := r.ask(c, &pb.Request{Op: &pb.Request_Scan{Scan: scan}})
-	if err != nil {
-		return nil, err
-	}
-	r.observe(reply.GetScan().GetReads()...)
-	scan.PageToken = reply.GetScan().GetNextPageToken()
-	return reply.GetScan(), nil
-}
-
-// Scan returns the rows of a range in the order of their keys. It fetches them page by page, each at a moment of its own
-// unless you pass [At]. It ends after an error.
-func (k Keyspace) Scan(ctx context.Context, keys Range, options ...ReadOption) iter.Seq2[Row, error] {
-	return func(yield func(Row, error) bool) {
-		c := k.begin(ctx, "scan")
-		if err := c.end(k.scan(c, keys, options, func(row Row) bool { return yield(row, nil) })); err != nil {
-			yield(Row{}, err)
-		}
-	}
-}
-
-// scan passes rows to a function until that returns false.
-func (k Keyspace) scan(c call, keys Range, options []ReadOption, take func(Row) bool) *Error {
-	if err := keys.check(true); err != nil {
-		return err
-	}
-	r := k.reading(options)
-	scan := k.scanRequest(keys, r)
-	for hasMore := true; hasMore; hasMore = len(scan.PageToken) > 0 {
-		page, err := r.nextPage(c.afresh(), scan)
-		if err != nil {
-			return err
-		}
-		for _, row := range page.Rows {
-			if !take(rowOf(row)) {
-				return nil
-			}
-		}
-	}
-	return nil
-}
-
-// Page is a part of a scan.
-type Page struct {
-	Rows []Row
-	// Next is the cursor of the next page. It is empty after the last page.
-	Next string
-}
-
-// Page returns the next rows of a range: exactly `size`, unless the range ends. The cursor is empty for the first page,
-// and [Page.Next] for the others. Programs in other languages can continue it.
-func (k Keyspace) Page(ctx context.Context, keys Range, size int, cursor string, options ...ReadOption) (Page, error) {
-	c := k.begin(ctx, "page")
-	page, err := k.page(c, keys, size, cursor, k.reading(options))
-	return page, c.end(err)
-}
-
-func (k Keyspace) page(c call, keys Range, size int, cursor string, r *reading) (Page, *Error) {
-	token, wrong := hex.DecodeString(cursor)
-	if err := keys.check(true); err != nil {
-		return Page{}, err
-	} else if size < 1 {
-		return Page{}, invalid("size", "a page has at least one row")
-	} else if wrong != nil {
-		return Page{}, &Error{Kind: "PAGE_TOKEN_INVALID", Message: "the cursor is damaged"}
-	}
-	scan := k.scanRequest(keys, r)
-	scan.PageToken = token
-	var rows []Row
-	for hasMore := true; hasMore; hasMore = len(scan.PageToken) > 0 && len(rows) < size {
-		scan.PageRows = uint32(min(size-len(rows), pageRowsMax))
-		page, err := r.nextPage(c, scan)
-		if err != nil {
-			return Page{}, err
-		}
-		for _, row := range page.Rows {
-			rows = append(rows, rowOf(row))
-		}
-	}
-	return Page{rows, hex.EncodeToString(scan.PageToken)}, nil
-}
-
-// Count returns the number of rows in a range.
-func (k Keyspace) Count(ctx context.Context, keys Range, options ...ReadOption) (uint64, error) {
-	c := k.begin(ctx, "count")
-	if err := keys.check(false); err != nil {
-		return 0, c.end(err)
-	}
-	r := k.reading(options)
-	count := &pb.CountRequest{Keyspace: k.name, Range: keys.keys, Options: &r.options}
-	reply, err := r.ask(c, &pb.Request{Op: &pb.Request_Count{Count: count}})
-	r.observe(reply.GetCount().GetReads()...)
-	return reply.GetCount().GetCount(), c.end(err)
-}
-
-// DeleteRange removes the rows of a range, and returns their number. It is atomic in each partition, but not across
-// partitions. Later reads in the sessions see it. An empty [Prefix] has all keys.
-func (k Keyspace) DeleteRange(ctx context.Context, keys Range, sessions ...*Session) (uint64, error) {
-	c := k.begin(ctx, "deleteRange")
-	if err := keys.check(false); err != nil {
-		return 0, c.end(err.with(NotApplied))
-	}
-	deletion := &pb.DeleteRangeRequest{Keyspace: k.name, Range: keys.keys, Session: &pb.WriteSession{}}
-	request := &pb.Request{Op: &pb.Request_DeleteRange{DeleteRange: deletion}}
-	reply := &pb.Reply{}
-	err := c.write(&k.client.sessions, request, deletion.Session, firstRow{}, reply)
-	for _, info := range reply.GetDeleteRange().GetInfos() {
-		k.client.observe(nil, info.SessionToken)
-		for _, session := range sessions {
-			k.client.observe(session, info.SessionToken)
-		}
-	}
-	return reply.GetDeleteRange().GetDeleted(), c.end(err)
 }

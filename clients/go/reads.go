@@ -137,21 +137,46 @@ func (r *reading) isLinearizable() bool {
 	return r.options.At == 0 && r.options.Consistency <= pb.Consistency_CONSISTENCY_LINEARIZABLE
 }
 
-// ask sends a read of several rows. They may have several leaders, so the nearest node gets it.
-func (r *reading) ask(c call, request *pb.Request) (*pb.Reply, *Error) {
-	if !r.needsLeader() {
-		c.first, _ = r.client.nearest.choose()
+// isWeak reports whether any replica can answer without asking another node.
+func (r *reading) isWeak() bool { return !r.needsLeader() && !r.isLinearizable() }
+
+// mayNamePartition reports whether the request may have a Route. A replica knows no fall-back, and leaves the version of the
+// map out of the token that OnRead would show.
+func (r *reading) mayNamePartition() bool {
+	return r.options.OnUnavailable == 0 && r.report == nil && r.session == nil && r.options.LockWaiter == 0
+}
+
+// nearRoute is the way of a read that has no use for one leader.
+func (r *reading) nearRoute() route {
+	if r.needsLeader() {
+		return route{}
 	}
-	return c.ask(request)
+	near, _ := r.client.nearest.choose()
+	return route{link: near}
 }
 
 // chooseRoute decides between the leader of a row and the nearest node.
 func (r *reading) chooseRoute(keyspace string, key []byte) route {
-	if !r.needsLeader() && !r.isLinearizable() {
-		near, _ := r.client.nearest.choose()
-		return route{link: near}
+	if r.isWeak() {
+		return r.nearRoute()
 	}
-	way := r.client.leaders.route(keyspace, key)
+	return r.orNearer(r.client.leaders.route(keyspace, key))
+}
+
+// chooseRangeRoute decides between the leader at which the read of a range begins and the nearest node.
+func (r *reading) chooseRangeRoute(keyspace string, keys *pb.KeyRange, begin edge) route {
+	if r.isWeak() {
+		return r.nearRoute()
+	}
+	way := r.client.leaders.rangeRoute(keyspace, keys, begin)
+	if way.target == "" {
+		return r.nearRoute()
+	}
+	return r.orNearer(way)
+}
+
+// orNearer replaces the way to a far leader, if the read allows that.
+func (r *reading) orNearer(way route) route {
 	if r.needsLeader() {
 		return way
 	}
@@ -236,8 +261,7 @@ func (k Keyspace) get(c call, key string, g *getter) (*pb.GetReply, *Error) {
 
 	way := g.chooseRoute(k.name, g.get.Key)
 	c.first = way.link
-	// A replica knows no fall-back, and leaves the version of the map out of the token that OnRead would show.
-	if way.partition != 0 && g.options.OnUnavailable == 0 && g.report == nil && g.session == nil && g.options.LockWaiter == 0 {
+	if way.partition != 0 && g.mayNamePartition() {
 		g.route.Partition = way.partition
 		g.request.Route = &g.route
 	}
@@ -283,7 +307,9 @@ func (k Keyspace) getMany(c call, keys []string, r *reading) ([]*pb.GetReply, *E
 		for _, index := range asked {
 			get.Keys = append(get.Keys, []byte(keys[index]))
 		}
-		reply, err := r.ask(c, &pb.Request{Op: &pb.Request_BatchGet{BatchGet: get}})
+		// The rows may have several leaders.
+		c.first = r.nearRoute().link
+		reply, err := c.ask(&pb.Request{Op: &pb.Request_BatchGet{BatchGet: get}})
 		if err != nil {
 			return nil, err
 		}

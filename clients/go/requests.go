@@ -55,7 +55,12 @@ func (c call) send(request *pb.Request, reply *pb.Reply) *Error {
 
 func decode(answer []byte, reply *pb.Reply) *Error {
 	prepared := reply.Result
-	if err := reply.UnmarshalVT(answer); err != nil {
+	err := reply.UnmarshalVT(answer)
+	if page := reply.GetScan(); err == nil && page != nil {
+		// PackedRows has its rows in the same field as ScanReply.
+		err = page.UnmarshalVT(page.PackedRows)
+	}
+	if err != nil {
 		return &Error{Kind: "INTERNAL", Message: "the answer of the node is damaged: " + err.Error()}
 	}
 	if failure := reply.GetError(); failure != nil {

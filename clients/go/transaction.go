@@ -308,7 +308,7 @@ func (t *Txn) Scan(k Keyspace, keys Range) ([]Row, error) {
 	if err := t.readable(k); err != nil {
 		return nil, err
 	}
-	if t.fail(keys.check(true)); t.err != nil {
+	if t.fail(keys.check(forTransaction)); t.err != nil {
 		return nil, t.err
 	}
 	written := t.writtenIn(k, keys)
@@ -374,9 +374,13 @@ func (t *Txn) writtenIn(k Keyspace, keys Range) []place {
 		copy(t.places[at+1:], t.places[at:t.sorted])
 		t.places[at] = next
 	}
-	first, _ := slices.BinarySearchFunc(t.places, place{k.name, string(keys.keys.Lower.GetKey())}, comparePlaces)
+	bounds := keys.keyRange()
+	first, isAtBound := slices.BinarySearchFunc(t.places, place{k.name, string(bounds.Lower.GetKey())}, comparePlaces)
+	if isAtBound && bounds.Lower != nil && !bounds.Lower.Inclusive {
+		first++
+	}
 	end := first
-	for end < len(t.places) && t.places[end].keyspace == k.name && keys.contains(t.places[end].key) {
+	for end < len(t.places) && t.places[end].keyspace == k.name && !isBeyond([]byte(t.places[end].key), bounds.Upper) {
 		end++
 	}
 	return t.places[first:end]

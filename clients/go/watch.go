@@ -74,10 +74,10 @@ func (k Keyspace) Watch(ctx context.Context, keys Range, options ...WatchOption)
 }
 
 func (k Keyspace) watch(c call, keys Range, options ...WatchOption) (*Watch, *Error) {
-	if err := keys.check(false); err != nil {
+	if err := keys.check(forKeys); err != nil {
 		return nil, err
 	}
-	request := &pb.WatchRowsRequest{Keyspace: k.name, Range: keys.keys, KeysOnly: keys.keysOnly, Parts: true}
+	request := &pb.WatchRowsRequest{Keyspace: k.name, Range: keys.keyRange(), KeysOnly: keys.keysOnly, Parts: true}
 	w := &Watch{client: k.client, request: request}
 	for _, option := range options {
 		option(w)
@@ -109,10 +109,10 @@ func (w *Watch) open(c *call, l *link) *watchStream {
 	ctx, end := context.WithCancel(c.traced(l.ctx))
 	s := &watchStream{link: l, end: end, replies: make(chan *pb.WatchRowsReply)}
 	request := proto.CloneOf(w.request)
-	l.watches.Add(1)
+	l.streams.Add(1)
 	go func() {
 		defer close(s.replies)
-		defer l.watches.Add(-1)
+		defer l.streams.Add(-1)
 		defer end()
 		defer context.AfterFunc(w.ctx, end)()
 		stream, err := pb.NewKvClient(l.conn).WatchRows(ctx, request)

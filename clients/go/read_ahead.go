@@ -1,0 +1,139 @@
+package meridian
+
+import (
+	"cmp"
+	"context"
+	"time"
+
+	pb "github.com/meridian-kv/meridian/clients/go/meridianv1"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/mem"
+)
+
+const (
+	// A stream ends when no page was taken for this long, because it holds memory of its node.
+	streamIdleMax = 5 * time.Second
+	// A stream with this many pages was worth the rows that are lost at its end.
+	streamPagesMin = 100
+)
+
+// readAhead returns the pages of one scan. It asks for the first page singly. The others come from Kv.ScanStream, where
+// the node reads partitions in parallel, as far ahead as flow control allows.
+//
+// A stream has no retries and reports no errors. If it fails, the scan continues at its token with single pages, which have
+// both. Their number doubles with each short stream, so a slow reader wastes little.
+type readAhead struct {
+	reading *reading
+	scan    *pb.ScanRequest
+	stream  *pageStream
+	// The single pages since the last stream, and how many must precede the next one.
+	singles, singlesNeeded int
+}
+
+func newReadAhead(r *reading, scan *pb.ScanRequest) readAhead {
+	return readAhead{reading: r, scan: scan, singlesNeeded: 1}
+}
+
+// next reads a page, and moves the request on to the next one.
+func (a *readAhead) next(c call) (*pb.ScanReply, *Error) {
+	limit := time.Until(c.deadline)
+	if a.singles >= a.singlesNeeded && c.isAlive() {
+		// The other half of the time is for a single page.
+		if page := a.nextStreamed(&c, limit/2); page != nil {
+			return page, nil
+		}
+	}
+	page, err := a.reading.nextPage(c, a.scan)
+	// Over a thin link, half of the time would be too short for a page.
+	if time.Until(c.deadline) > limit-limit/4 {
+		a.singles++
+	}
+	return page, err
+}
+
+// nextStreamed returns nil if the stream has failed.
+func (a *readAhead) nextStreamed(c *call, limit time.Duration) *pb.ScanReply {
+	if a.stream == nil {
+		l := cmp.Or(a.reading.routeOfScan(a.scan).link, c.client.nodes.current.Load())
+		a.stream = newPageStream(c, l)
+	}
+	c.observed.attempt(a.stream.link)
+	if page, err := a.stream.next(a.scan, limit); err == nil {
+		a.reading.acceptPage(a.scan, page)
+		return page
+	}
+	a.singles = 0
+	a.singlesNeeded *= 2
+	if a.stream.pages >= streamPagesMin {
+		a.singlesNeeded = 1
+	}
+	a.close()
+	return nil
+}
+
+func (a *readAhead) close() {
+	if a.stream != nil {
+		a.stream.timer.Stop()
+		a.stream.cancel()
+		a.stream = nil
+	}
+}
+
+// pageStream is one call of Kv.ScanStream. It ends with its link, and with the context of the scan.
+type pageStream struct {
+	link   *link
+	ctx    context.Context
+	cancel context.CancelFunc
+	// Cancels the stream if the node or the reader takes too long.
+	timer *time.Timer
+	// Nil until the first page is asked for.
+	replies grpc.ClientStream
+	pages   int
+}
+
+func newPageStream(c *call, l *link) *pageStream {
+	ctx, cancel := context.WithCancel(c.traced(l.ctx))
+	detach := context.AfterFunc(c.ctx, cancel)
+	l.streams.Add(1)
+	context.AfterFunc(ctx, func() {
+		detach()
+		l.streams.Add(-1)
+	})
+	return &pageStream{link: l, ctx: ctx, cancel: cancel, timer: time.AfterFunc(streamIdleMax, cancel)}
+}
+
+func (s *pageStream) next(scan *pb.ScanRequest, limit time.Duration) (*pb.ScanReply, error) {
+	s.timer.Reset(limit)
+	defer s.timer.Reset(streamIdleMax)
+	if s.replies == nil {
+		if err := s.open(scan); err != nil {
+			return nil, err
+		}
+	}
+	var message []byte
+	if err := s.replies.RecvMsg(&message); err != nil {
+		return nil, err
+	}
+	s.pages++
+	page := &pb.ScanReply{}
+	return page, page.UnmarshalVT(message)
+}
+
+// open does without the generated method, which would decode rows by reflection.
+func (s *pageStream) open(scan *pb.ScanRequest) error {
+	// In a stream, plain rows cost the node less.
+	scan.Packed = false
+	request, err := scan.MarshalVT()
+	if err != nil {
+		return err
+	}
+	kind := &grpc.StreamDesc{ServerStreams: true}
+	s.replies, err = s.link.conn.NewStream(s.ctx, kind, pb.Kv_ScanStream_FullMethodName, grpc.ForceCodecV2(encodedCodec{}))
+	if err != nil {
+		return err
+	}
+	if err = s.replies.SendMsg(mem.SliceBuffer(request)); err != nil {
+		return err
+	}
+	return s.replies.CloseSend()
+}
