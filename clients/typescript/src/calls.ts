@@ -1,6 +1,6 @@
 import { Dialer } from './connection/dialer.js';
 import { Home } from './connection/home.js';
-import { Leaders, type Place, type Route } from './connection/leaders.js';
+import { Leaders, type Place, type RangePlace, type Route } from './connection/leaders.js';
 import type { Link } from './connection/link.js';
 import type { Method } from './connection/methods.js';
 import { Nearest } from './connection/nearest.js';
@@ -44,11 +44,11 @@ export interface Settings extends SecurityOptions, Hooks {
 export type Op = Omit<Parameters<typeof Request.create>[0] & {}, 'id' | 'deadlineMs'>;
 
 /**
- * Where the first attempt of a request goes. With only a `place`, it goes to the leader of that row; with only
+ * Where the first attempt of a request goes. With only a `place`, it goes to the leader of its first row; with only
  * `mayGoNear`, to the nearest node; with both, to the nearest node if the leader is far; with neither, home.
  */
 export interface Destination {
-  place?: Place;
+  place?: Place | RangePlace;
   mayGoNear?: boolean;
 }
 
@@ -152,6 +152,13 @@ export class Calls {
     }
   }
 
+  /** The link that the first attempt of a request would use, if that is up. */
+  linkFor({ place, mayGoNear }: Destination): Link | undefined {
+    const route = place && this.#leaders?.route(place);
+    const near = mayGoNear ? this.#nearLink(route) : undefined;
+    return near ?? route?.link ?? this.home.link;
+  }
+
   /** Sends a write under one sequence number, so that it is applied once. */
   async write(plan: Plan, op: (session: WriteSession) => Op, place?: Place, returnsRows = false): Promise<Reply> {
     const slot = returnsRows ? this.#writesWithRows : this.#plainWrites;
@@ -195,16 +202,16 @@ export class Calls {
     return this.home.link?.status.featureLevel ?? 0;
   }
 
-  /** Fails, with the outcome of an unsent write, unless the cluster has a feature level. */
-  async requireLevel(plan: Plan, level: number, feature: string): Promise<void> {
+  /** Fails unless the cluster has a feature level. The error has the outcome of an unsent write, or none for a read. */
+  async requireLevel(plan: Plan, level: number, feature: string, isWrite = true): Promise<void> {
     if (this.knownLevel >= level) return;
     const ping: Attempt<{ featureLevel: number }> = (link, limitMs) => link.ping(limitMs, plan.signal);
     const status = await this.retry({ ...plan, trace: undefined }, ping).catch((error: MeridianError) => {
-      throw error.with('not applied');
+      throw isWrite ? error.with('not applied') : error;
     });
     if (status.featureLevel >= level) return;
     const message = `${feature} needs feature level ${level}: upgrade all nodes, and run \`meridian cluster upgrade\``;
-    throw errorOf('VERSION_MISMATCH', message, { outcome: 'not applied' });
+    throw errorOf('VERSION_MISMATCH', message, { outcome: isWrite ? 'not applied' : undefined });
   }
 
   /** Returns no link if the call has ended. The search can end before the timer fires, if the event loop was blocked. */

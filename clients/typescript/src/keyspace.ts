@@ -3,7 +3,8 @@ import { MeridianError } from './errors.js';
 import type { BatchItem } from './generated/meridian/v1/kv.js';
 import { Lock, type LockOptions } from './lock.js';
 import { type Bytes, COUNT, type CallOptions, FLAG, HEX, type Key, TIME, check, checkValue, keyOf } from './options.js';
-import { type Page, RANGE, type Range, SCAN, type ScanOptions, rangeOf, scanOf } from './ranges.js';
+import { LIST, type ListOptions, type Page, RANGE, type Range, rangeOf, scanOf } from './ranges.js';
+import { ReadAhead } from './read-ahead.js';
 import { READ, type ReadOptions, Reading, Row } from './reads.js';
 import { observe } from './session.js';
 import { Mirror } from './watch/mirror.js';
@@ -167,25 +168,30 @@ export class Keyspace {
   }
 
   /**
-   * Returns the rows of a range in the order of their keys. It fetches them page by page, each at a moment of its own
-   * unless you pass `at`. The timeout is for each page.
+   * Returns the rows of a range in the order of their keys. It fetches them in pages, each at a moment of its own
+   * unless you pass `at`. A long scan reads up to about 25 MiB ahead. The timeout is for each page.
    */
-  async *scan(options: ScanOptions & ReadOptions = {}): AsyncGenerator<Row, void> {
-    check(options, { ...SCAN, ...READ });
+  async *scan(options: ListOptions & ReadOptions = {}): AsyncGenerator<Row, void> {
+    check(options, { ...LIST, ...READ });
     const reading = new Reading(this.#calls, this.name, options);
     const request = scanOf(options);
-    do {
-      const page = await this.#calls.run('scan', this.name, options, (plan) => reading.nextPage(plan, request));
-      for (const row of page.rows) yield new Row(row);
-    } while (request.pageToken.length > 0);
+    const pages = new ReadAhead(this.#calls, reading, request);
+    try {
+      do {
+        const page = await this.#calls.run('scan', this.name, options, (plan) => pages.next(plan));
+        for (const row of page.rows) yield new Row(row);
+      } while (request.pageToken.length > 0);
+    } finally {
+      pages.close();
+    }
   }
 
   /**
    * Returns the next rows of a range: exactly `size`, unless the range ends. The cursor is {@link Page.next} of the page
    * before. Programs in other languages can continue it.
    */
-  async page(options: ScanOptions & ReadOptions & { size: number; cursor?: string }): Promise<Page> {
-    check(options, { ...SCAN, ...READ, size: COUNT, cursor: HEX });
+  async page(options: ListOptions & ReadOptions & { size: number; cursor?: string }): Promise<Page> {
+    check(options, { ...LIST, ...READ, size: COUNT, cursor: HEX });
     checkValue('size', options.size, COUNT);
     const reading = new Reading(this.#calls, this.name, options);
     const request = { ...scanOf(options), pageToken: Buffer.from(options.cursor ?? '', 'hex') };
@@ -205,7 +211,7 @@ export class Keyspace {
     const reading = new Reading(this.#calls, this.name, options);
     const request = { keyspace: this.name, range: rangeOf(options), options: reading.options };
     const { count } = await this.#calls.run('count', this.name, options, (plan) =>
-      this.#calls.send(plan, { count: request }, reading.destination()),
+      this.#calls.send(plan, { count: request }, reading.destination({ ...request, edge: 'lower' })),
     );
     count!.reads.forEach(reading.observe);
     return Number(count!.count);
@@ -219,7 +225,8 @@ export class Keyspace {
     check(options, { ...RANGE, ...WRITE, all: FLAG });
     const keyspace = this.name;
     const range = rangeOf(options);
-    if (!range.lower && !range.upper && !options.all) throw new TypeError('to delete all rows, pass all: true');
+    if (!range.lower?.key.length && !range.upper && !options.all)
+      throw new TypeError('to delete all rows, pass all: true');
     const { deleteRange } = await this.#calls.run('deleteRange', keyspace, options, (plan) =>
       this.#calls.write(plan, (session) => ({ deleteRange: { keyspace, range, session } })),
     );

@@ -27,6 +27,7 @@ export const BYTES: Rule = ['a string or a Uint8Array', isBytes];
 export const KEY: Rule = ['a string, a Uint8Array or a bigint of 64 bits', (key) => isBytes(key) || isUint64(key)];
 export const VERSION: Rule = ['a bigint of 64 bits', isUint64];
 export const COUNT: Rule = ['a positive integer', (value) => Number.isSafeInteger(value) && Number(value) > 0];
+export const OFFSET: Rule = ['an integer, 0 or more', (value) => Number.isSafeInteger(value) && Number(value) >= 0];
 export const TIME: Rule = ['a positive number', (value) => typeof value === 'number' && value > 0 && value < 2 ** 53];
 export const instanceOf = (type: { name: string; prototype: object }): Rule => [
   `a ${type.name}`,
@@ -46,7 +47,9 @@ const warnings = new Map([
   ['prefix', NO_BOUND],
   ['key', NO_BOUND],
   ['from', NO_BOUND],
+  ['after', NO_BOUND],
   ['to', NO_BOUND],
+  ['through', NO_BOUND],
 ]);
 
 function warnOfUndefined(name: string): void {

@@ -1,16 +1,23 @@
 import { Order, ScanRequest } from './generated/meridian/v1/kv.js';
-import type { KeyRange } from './generated/meridian/v1/types.js';
-import { BYTES, type Bytes, COUNT, FLAG, KEY, type Key, type Rules, keyOf } from './options.js';
+import type { Bound, KeyRange } from './generated/meridian/v1/types.js';
+import { BYTES, type Bytes, COUNT, FLAG, KEY, type Key, OFFSET, type Rules, bytesOf, keyOf } from './options.js';
 import type { Row } from './reads.js';
 
-/** A range of keys: a prefix, one key, or `from` and `to`. Without any of these, it has all keys. */
+/**
+ * A range of keys: one key, or the keys that have a prefix and lie within all bounds. Without any of these, it has all keys.
+ * No bound changes its meaning with `reverse`.
+ */
 export interface Range {
   prefix?: Bytes;
   key?: Key;
   /** The first key of the range. */
   from?: Key;
+  /** The last key before the range. */
+  after?: Key;
   /** The first key after the range. */
   to?: Key;
+  /** The last key of the range. */
+  through?: Key;
 }
 
 /** Which rows of a range a scan returns. */
@@ -23,6 +30,20 @@ export interface ScanOptions extends Range {
   keysOnly?: boolean;
 }
 
+/** Outside transactions, a scan can also have either an offset or a delimiter. Both need feature level 6. */
+export interface ListOptions extends ScanOptions {
+  /**
+   * Skips this number of rows in the order of the scan, unless there is a cursor. The nodes do not read them, except in a
+   * hashed keyspace, where the most is 10,000.
+   */
+  offset?: number;
+  /**
+   * Returns only the first row of each group, in the order of the scan. Keys that agree up to the first delimiter after
+   * the prefix are a group. With `keysOnly`, a key ends after that delimiter, as the name of a folder. Empty: no groups.
+   */
+  delimiter?: Bytes;
+}
+
 /** A part of a scan. */
 export interface Page {
   items: Row[];
@@ -30,35 +51,60 @@ export interface Page {
   next: string | undefined;
 }
 
-export const RANGE: Rules<Range> = { prefix: BYTES, key: KEY, from: KEY, to: KEY };
+export const RANGE: Rules<Range> = { prefix: BYTES, key: KEY, from: KEY, after: KEY, to: KEY, through: KEY };
 export const SCAN: Rules<ScanOptions> = { ...RANGE, reverse: FLAG, limit: COUNT, keysOnly: FLAG };
+export const LIST: Rules<ListOptions> = { ...SCAN, offset: OFFSET, delimiter: BYTES };
 
 function endOfPrefix(prefix: Buffer): Buffer | undefined {
   const last = prefix.findLastIndex((byte) => byte < 0xff);
   return last < 0 ? undefined : Buffer.concat([prefix.subarray(0, last), Buffer.of(prefix[last]! + 1)]);
 }
 
-export function rangeOf({ prefix, key, from, to }: Range): KeyRange {
-  if ([prefix, key, from ?? to].filter((one) => one !== undefined).length > 1) {
-    throw new TypeError('set either prefix, or key, or from and to');
+const boundOf = (key: Key | undefined, inclusive: boolean): Bound | undefined =>
+  key === undefined ? undefined : { key: keyOf(key), inclusive };
+
+/** Returns the bound that leaves fewer keys. `inward` is 1 for lower bounds, and -1 for upper ones. */
+function tighter(one: Bound | undefined, other: Bound | undefined, inward: 1 | -1): Bound | undefined {
+  if (!one || !other) return one ?? other;
+  const order = one.key.compare(other.key);
+  return order === inward || (order === 0 && !one.inclusive) ? one : other;
+}
+
+const isInverted = ({ lower, upper }: KeyRange): boolean => Boolean(lower && upper && lower.key.compare(upper.key) > 0);
+
+/** Nodes before release 0.6 take either a prefix or bounds. Inverted bounds stay, so that the node refuses them. */
+function intersect(prefix: Buffer, bounds: KeyRange): KeyRange {
+  if (prefix.length === 0 || isInverted(bounds)) return bounds;
+  const start = { key: prefix, inclusive: true };
+  const end = boundOf(endOfPrefix(prefix), false);
+  const range = { lower: tighter(bounds.lower, start, 1), upper: tighter(bounds.upper, end, -1) };
+  return isInverted(range) ? { lower: start, upper: { key: prefix, inclusive: false } } : range;
+}
+
+export function rangeOf({ prefix, key, from, after, to, through }: Range): KeyRange {
+  if (key !== undefined && (prefix ?? from ?? after ?? to ?? through) !== undefined) {
+    throw new TypeError('set either key, or a prefix and bounds');
   }
-  const [lower, last] = [keyOf(prefix ?? key ?? from ?? ''), key ?? to];
-  const upper = prefix !== undefined ? endOfPrefix(lower) : last !== undefined ? keyOf(last) : undefined;
-  return {
-    lower: lower.length > 0 ? { key: lower, inclusive: true } : undefined,
-    upper: upper && { key: upper, inclusive: key !== undefined },
+  const first = boundOf(key ?? from, true);
+  const bounds = {
+    lower: tighter(first?.key.length ? first : undefined, boundOf(after, false), 1),
+    upper: tighter(boundOf(key ?? through, true), boundOf(to, false), -1),
   };
+  return prefix === undefined ? bounds : intersect(bytesOf(prefix), bounds);
 }
 
 export const contains = ({ lower, upper }: KeyRange, key: Buffer): boolean =>
-  (!lower || key.compare(lower.key) >= 0) && (!upper || key.compare(upper.key) < Number(upper.inclusive));
+  (!lower || lower.key.compare(key) < Number(lower.inclusive)) &&
+  (!upper || key.compare(upper.key) < Number(upper.inclusive));
 
-export const scanOf = (options: ScanOptions): ScanRequest =>
+export const scanOf = (options: ListOptions): ScanRequest =>
   ScanRequest.create({
     range: rangeOf(options),
     order: options.reverse ? Order.ORDER_DESCENDING : undefined,
     limit: options.limit === undefined ? undefined : BigInt(options.limit),
     keysOnly: options.keysOnly,
+    offset: BigInt(options.offset ?? 0),
+    ...(options.delimiter?.length && { prefix: bytesOf(options.prefix ?? ''), delimiter: bytesOf(options.delimiter) }),
   });
 
 export const sorted = (rows: Iterable<Row>): Row[] => [...rows].sort((one, other) => one.key.compare(other.key));

@@ -1,15 +1,17 @@
 import { isUtf8 } from 'node:buffer';
 import { randomBytes } from 'node:crypto';
 import type { Calls, Destination, Plan } from './calls.js';
-import type { Place } from './connection/leaders.js';
+import type { Place, RangePlace } from './connection/leaders.js';
 import { errorOf } from './errors.js';
-import type { GetReply, ScanReply, ScanRequest } from './generated/meridian/v1/kv.js';
+import { type GetReply, Order, ScanReply, type ScanRequest } from './generated/meridian/v1/kv.js';
 import * as types from './generated/meridian/v1/types.js';
 import { CALL, type CallOptions, FLAG, FUNCTION, type Rules, TIME, VERSION, instanceOf, millisOf } from './options.js';
 import { Session, observe } from './session.js';
 
 /** The most keys in one `BatchGet`. */
 const KEYS_MAX = 1000;
+/** The feature level from which a scan can have an offset or a delimiter. */
+const LEVEL_OF_OFFSETS = 6;
 /** The levels, in the order of their numbers in the API. */
 const LEVELS = ['linearizable', 'lease', 'bounded', 'session', 'eventual'] as const;
 
@@ -163,8 +165,8 @@ export class Reading {
     });
   };
 
-  /** A read of several rows has no `place`, because they may have several leaders. */
-  destination(place?: Place): Destination {
+  /** A read of several keys has no `place`, because they may have several leaders. */
+  destination(place?: Place | RangePlace): Destination {
     if (this.#isWeak) return { mayGoNear: true };
     const { consistency, lockWaiter, reserveFor } = this.options;
     // Only the leader has the lease, and the queues of rows.
@@ -198,10 +200,30 @@ export class Reading {
 
   /** Reads a page, and moves the request on to the next one. */
   async nextPage(plan: Plan, request: ScanRequest): Promise<ScanReply> {
-    const op = { scan: { ...request, keyspace: this.keyspace, options: this.options } };
-    const { scan } = await this.calls.send(plan, op, this.destination());
-    scan!.reads.forEach(this.observe);
-    request.pageToken = scan!.nextPageToken;
-    return scan!;
+    if (request.offset > 0n || request.delimiter.length > 0) {
+      await this.calls.requireLevel(plan, LEVEL_OF_OFFSETS, 'a scan with an offset or a delimiter', false);
+    }
+    // A node passes packed rows on as they are.
+    const op = { scan: { ...this.complete(request), packed: true } };
+    const { scan } = await this.calls.send(plan, op, this.destinationOfPage(request));
+    // `PackedRows` has its rows in the same field as `ScanReply`.
+    if (scan!.packedRows.length > 0) scan!.rows = ScanReply.decode(scan!.packedRows).rows;
+    return this.acceptPage(request, scan!);
+  }
+
+  /** Returns the request with the keyspace and the options of this read. */
+  complete(request: ScanRequest): ScanRequest {
+    return { ...request, keyspace: this.keyspace, options: this.options };
+  }
+
+  destinationOfPage({ range, order, pageToken }: ScanRequest): Destination {
+    const edge = order === Order.ORDER_DESCENDING ? 'upper' : 'lower';
+    return this.destination({ keyspace: this.keyspace, range: range!, edge: pageToken.length > 0 ? 'unknown' : edge });
+  }
+
+  acceptPage(request: ScanRequest, page: ScanReply): ScanReply {
+    page.reads.forEach(this.observe);
+    request.pageToken = page.nextPageToken;
+    return page;
   }
 }

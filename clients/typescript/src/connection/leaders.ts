@@ -2,7 +2,7 @@ import { createHash } from 'node:crypto';
 import { Failure, isBrief } from '../errors.js';
 import type { Reply } from '../generated/meridian/v1/kv.js';
 import type { LeaderRange, ListLeadersReply } from '../generated/meridian/v1/topology.js';
-import { Role } from '../generated/meridian/v1/types.js';
+import { type KeyRange, Role } from '../generated/meridian/v1/types.js';
 import { sleep } from '../signals.js';
 import { DIAL_MS, type Dialer } from './dialer.js';
 import type { Home } from './home.js';
@@ -22,6 +22,14 @@ const FETCH_MS = 10_000;
 export interface Place {
   keyspace: string;
   key: Buffer;
+}
+
+/** The keys by which a scan or a count finds its leader. */
+export interface RangePlace {
+  keyspace: string;
+  range: KeyRange;
+  /** Where the read begins. Only nodes know that for a page token. */
+  edge: 'lower' | 'upper' | 'unknown';
 }
 
 /** The leaders of one keyspace. */
@@ -51,24 +59,40 @@ export interface Route {
   table: Table;
 }
 
-function rangeOfKey({ ranges, hashed }: ListLeadersReply, key: Buffer): LeaderRange | undefined {
-  if (ranges.length <= 1) return ranges[0];
-  const position = hashed ? createHash('sha256').update(key).digest().subarray(0, 8) : key;
+/** The last range that begins within an upper bound. */
+function lastWithin(ranges: LeaderRange[], key: Buffer, inclusive: boolean): LeaderRange | undefined {
   let low = 0;
   let high = ranges.length - 1;
   while (low < high) {
     const middle = (low + high + 1) >> 1;
-    if (ranges[middle]!.start.compare(position) <= 0) low = middle;
+    if (ranges[middle]!.start.compare(key) < Number(inclusive)) low = middle;
     else high = middle - 1;
   }
   return ranges[low];
 }
 
+/** Undefined if the first rows of a read may have several leaders. */
+function leaderOf({ ranges, hashed }: ListLeadersReply, place: Place | RangePlace): LeaderRange | undefined {
+  if (ranges.length <= 1) return ranges[0];
+  if ('key' in place) {
+    const position = hashed ? createHash('sha256').update(place.key).digest().subarray(0, 8) : place.key;
+    return lastWithin(ranges, position, true);
+  }
+  if (hashed) return undefined;
+  const { lower, upper } = place.range;
+  const lowest = lower ? lastWithin(ranges, lower.key, true) : ranges[0];
+  if (place.edge === 'lower') return lowest;
+  const highest = upper ? lastWithin(ranges, upper.key, upper.inclusive) : ranges.at(-1);
+  return place.edge === 'upper' || highest === lowest ? highest : undefined;
+}
+
 /** Whether an answer says that another node has led the request. */
-function namesOtherNode({ get, write, batch }: Reply, node: bigint): boolean {
+function namesOtherNode({ get, write, batch, scan, count }: Reply, node: bigint): boolean {
   if (batch?.items.length) return !batch.items.some((item) => item.write?.info?.node === node);
   // A former leader answers as a follower.
   if (get?.read?.role === Role.ROLE_FOLLOWER) return true;
+  const reads = (scan ?? count)?.reads;
+  if (reads?.length) return !reads.some((read) => read.node === node && read.role !== Role.ROLE_FOLLOWER);
   const named = (get?.read ?? write?.info ?? batch?.transaction?.info)?.node;
   return Boolean(named) && named !== node;
 }
@@ -87,9 +111,11 @@ export class Leaders {
   ) {}
 
   /** Returns the way to the leader if it is ready. Otherwise prepares it for later calls. */
-  route({ keyspace, key }: Place): Route | undefined {
+  route(place: Place | RangePlace): Route | undefined {
+    const { keyspace } = place;
     const table = this.#tables.get(keyspace) ?? this.#addTable(keyspace);
-    const range = table.leaders && rangeOfKey(table.leaders, key);
+    const range = table.leaders && leaderOf(table.leaders, place);
+    if (!range && table.leaders?.ranges.length) return undefined;
     const address = range && table.leaders!.addresses.get(range.node);
     if (!address) return void this.#refresh(table);
     const home = this.home.link;

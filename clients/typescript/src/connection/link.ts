@@ -46,7 +46,7 @@ export class Link {
   /** Why another node would serve better. Empty if this one serves. */
   trouble = '';
   isSilent = false;
-  watches = 0;
+  streams = 0;
   /** Called again and again while the link is silent or has trouble. */
   onAlarm: (cause: string) => void = () => {};
   readonly token: string | undefined;
@@ -326,7 +326,7 @@ export class Link {
 
   async #pingRegularly(): Promise<void> {
     while (await sleep(PING_WITH_WATCHES_MS, this.signal)) {
-      if (this.watches > 0 || performance.now() - this.#pingedAt >= PING_IDLE_MS) this.pingSoon();
+      if (this.streams > 0 || performance.now() - this.#pingedAt >= PING_IDLE_MS) this.pingSoon();
     }
   }
 }

@@ -26,6 +26,7 @@ const method = <Q, A>(name: string, request: Codec<Q>, answer: Codec<A>): Method
 export const CREATE_KEYSPACE = method('Admin/CreateKeyspace', admin.CreateKeyspaceRequest, admin.CreateKeyspaceReply);
 export const LIST_KEYSPACES = method('Admin/ListKeyspaces', admin.ListKeyspacesRequest, admin.ListKeyspacesReply);
 export const LEASE = method('Kv/Lease', kv.LeaseRequest, kv.LeaseReply);
+export const SCAN_STREAM = method('Kv/ScanStream', kv.ScanRequest, kv.ScanReply);
 export const SNAPSHOT = method('Kv/Snapshot', kv.SnapshotRequest, kv.SnapshotReply);
 export const WATCH_ROWS = method('Kv/WatchRows', kv.WatchRowsRequest, kv.WatchRowsReply);
 export const PING = method('Topology/ListEndpoints', topology.ListEndpointsRequest, topology.ListEndpointsReply);

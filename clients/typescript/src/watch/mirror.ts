@@ -4,6 +4,7 @@ import type { Trace } from '../hooks.js';
 import { log } from '../log.js';
 import { CALL, type CallOptions, FLAG, type Key, VERSION, check, checkValue, keyOf } from '../options.js';
 import { RANGE, type Range, scanOf, sorted } from '../ranges.js';
+import { ReadAhead } from '../read-ahead.js';
 import { Reading, Row } from '../reads.js';
 import { controllerOf, onAbort, sleep, within } from '../signals.js';
 import { Watch } from './watch.js';
@@ -123,15 +124,18 @@ export class Mirror implements Disposable {
     const watch = await Watch.begin(this.#calls, this.#keyspace, { ...this.#source, ordered: true }, plan());
     const reading = new Reading(this.#calls, this.#keyspace, { at: watch.resolved });
     const request = scanOf(this.#source);
+    const pages = new ReadAhead(this.#calls, reading, request);
     const rows = new Map<string, Row>();
     try {
       do {
-        const page = await reading.nextPage(plan(), request);
+        const page = await pages.next(plan());
         for (const row of page.rows) rows.set(row.key.toString('latin1'), new Row(row));
       } while (request.pageToken.length > 0);
     } catch (error) {
       watch.close();
       throw error;
+    } finally {
+      pages.close();
     }
     this.#rows = rows;
     this.#watch = watch;

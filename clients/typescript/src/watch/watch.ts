@@ -1,4 +1,6 @@
 import { type Calls, type Plan, timeLeft } from '../calls.js';
+import { WATCH_ROWS } from '../connection/methods.js';
+import { ReplyStream } from '../connection/stream.js';
 import { Failure, MeridianError, cancelled } from '../errors.js';
 import { type RowChange, type WatchRowsReply, WatchRowsRequest } from '../generated/meridian/v1/kv.js';
 import { CALL, type CallOptions, FLAG, HEX, type Rules } from '../options.js';
@@ -6,7 +8,6 @@ import { RANGE, type Range, rangeOf } from '../ranges.js';
 import { Row, type RowJson } from '../reads.js';
 import { controllerOf, sleep, within } from '../signals.js';
 import { PATIENCE_S, Patience } from './patience.js';
-import { RowStream } from './stream.js';
 
 /** A node that ends each stream after its first reply must not cause a busy loop. */
 const REOPEN_MS = 50;
@@ -60,7 +61,7 @@ export class Watch implements AsyncIterable<WatchEvent>, Disposable {
   readonly #life: AbortController;
   #token: string;
   /** Undefined after an error. */
-  #stream: RowStream | undefined;
+  #stream: ReplyStream<WatchRowsRequest, WatchRowsReply> | undefined;
   /** Ends the current stream, or the attempts to open one. */
   #streamLife: AbortController | undefined;
   /** The changes of a reply whose last part has not arrived. */
@@ -216,7 +217,7 @@ export class Watch implements AsyncIterable<WatchEvent>, Disposable {
     const { signal } = this.#streamLife;
     plan.signal = signal;
     return this.#calls.retry(plan, async (link) => {
-      const stream = new RowStream(link, this.#request, signal, plan.trace);
+      const stream = new ReplyStream(link, WATCH_ROWS, this.#request, signal, plan.trace);
       patience?.listenTo(link);
       const first = await within(stream.next(), timeLeft(plan), signal);
       if (first && !(first instanceof Failure)) this.#stream = stream;

@@ -1,0 +1,78 @@
+import { type Calls, type Plan, timeLeft } from './calls.js';
+import { SCAN_STREAM } from './connection/methods.js';
+import { ReplyStream } from './connection/stream.js';
+import { Failure } from './errors.js';
+import type { ScanReply, ScanRequest } from './generated/meridian/v1/kv.js';
+import type { Reading } from './reads.js';
+import { within } from './signals.js';
+
+/** A stream ends when no page was taken for this long, because it holds memory of its node. */
+const STREAM_IDLE_MS = 5000;
+/** A stream with this many pages was worth the rows that are lost at its end. */
+const STREAM_PAGES_MIN = 100;
+
+/**
+ * The pages of one scan. It asks for the first page singly. The others come from `Kv.ScanStream`, where the node reads
+ * partitions in parallel, as far ahead as flow control allows.
+ *
+ * A stream has no retries and reports no errors. If it fails, the scan continues at its token with single pages, which have
+ * both. Their number doubles with each short stream, so a slow reader wastes little.
+ */
+export class ReadAhead {
+  #stream: ReplyStream<ScanRequest, ScanReply> | undefined;
+  #idleTimer: NodeJS.Timeout | undefined;
+  #streamedPages = 0;
+  /** The single pages since the last stream, and how many must precede the next one. */
+  #singles = 0;
+  #singlesNeeded = 1;
+
+  constructor(
+    private readonly calls: Calls,
+    private readonly reading: Reading,
+    private readonly request: ScanRequest,
+  ) {}
+
+  /** Reads a page, and moves the request on to the next one. */
+  async next(plan: Plan): Promise<ScanReply> {
+    const limitMs = timeLeft(plan);
+    if (this.#singles >= this.#singlesNeeded) {
+      // The other half of the time is for a single page.
+      const page = await this.#nextStreamed(plan, limitMs / 2);
+      if (page) return this.reading.acceptPage(this.request, page);
+      this.#fallBack();
+    }
+    const page = await this.reading.nextPage(plan, this.request);
+    // Over a thin link, half of the time would be too short for a page.
+    if (timeLeft(plan) > 0.75 * limitMs) this.#singles++;
+    return page;
+  }
+
+  close(): void {
+    clearTimeout(this.#idleTimer);
+    this.#stream?.close();
+    this.#stream = undefined;
+  }
+
+  async #nextStreamed({ signal, trace }: Plan, limitMs: number): Promise<ScanReply | undefined> {
+    clearTimeout(this.#idleTimer);
+    const link = this.#stream?.link ?? this.calls.linkFor(this.reading.destinationOfPage(this.request));
+    if (!link) return undefined;
+    this.#stream ??= new ReplyStream(link, SCAN_STREAM, this.reading.complete(this.request), signal, trace);
+    if (trace) {
+      trace.attempts++;
+      trace.address = link.address;
+    }
+    const page = await within(this.#stream.next(), limitMs, signal, link.signal);
+    if (!page || page instanceof Failure) return undefined;
+    this.#streamedPages++;
+    this.#idleTimer = setTimeout(() => this.#fallBack(), STREAM_IDLE_MS).unref();
+    return page;
+  }
+
+  #fallBack(): void {
+    this.close();
+    this.#singles = 0;
+    this.#singlesNeeded = this.#streamedPages >= STREAM_PAGES_MIN ? 1 : 2 * this.#singlesNeeded;
+    this.#streamedPages = 0;
+  }
+}
