@@ -100,15 +100,19 @@ public final class Keyspace<K> {
         return rows.await("batch", plan -> rows.batch(plan, writes));
     }
 
-    /** Returns the rows of a range in the order of their keys. It fetches them page by page, each at a moment of its own. */
+    /**
+     * Returns the rows of a range in the order of their keys. It fetches them in pages, each at a moment of its own. A long
+     * scan reads up to 8 MiB ahead. If you stop early, that memory is free when you close the stream, or after 5 seconds.
+     */
     public Stream<Row<K>> scan(Range<K> range) {
         return scan(range, Read.DEFAULT);
     }
 
     /** Returns the rows of a range at a level. */
     public Stream<Row<K>> scan(Range<K> range, Read read) {
-        return StreamSupport.stream(
-                        Spliterators.spliteratorUnknownSize(rows.scan(range, read), Spliterator.ORDERED), false)
+        var scan = new ReadAhead(rows, range, read);
+        return StreamSupport.stream(Spliterators.spliteratorUnknownSize(scan, Spliterator.ORDERED), false)
+                .onClose(scan::close)
                 .map(rows::row);
     }
 

@@ -53,9 +53,8 @@ public final class Mirror<K> implements AutoCloseable {
     private void load() {
         watch = new Watch<>(source, "", range, List.of(Watch.Option.ORDERED));
         Map<ByteString, Row<K>> read = new TreeMap<>(Range.ORDER);
-        try {
-            source.scan(range, Read.at(watch.resolved))
-                    .forEachRemaining(row -> read.put(row.getKey(), source.row(row)));
+        try (var scan = new ReadAhead(source, range, Read.at(watch.resolved))) {
+            scan.forEachRemaining(row -> read.put(row.getKey(), source.row(row)));
         } catch (RuntimeException failure) {
             watch.close();
             throw failure;

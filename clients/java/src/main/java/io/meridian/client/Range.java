@@ -1,74 +1,85 @@
 package io.meridian.client;
 
 import com.google.protobuf.ByteString;
-import io.meridian.v1.Bound;
+import io.meridian.client.internal.routing.Bounds;
 import io.meridian.v1.KeyRange;
 import io.meridian.v1.Order;
 import io.meridian.v1.ScanRequest;
+import io.meridian.v1.ScanRequestOrBuilder;
 import java.nio.ByteBuffer;
 import java.util.Comparator;
 
-/** A range of keys. Immutable. */
+/**
+ * A range of keys. {@link #startingAt}, {@link #after}, {@link #to} and {@link #through} narrow any range, also a prefix.
+ * They keep their meaning with {@link #reverse}. Immutable.
+ */
 public final class Range<K> {
     static final Comparator<ByteString> ORDER = ByteString.unsignedLexicographicalComparator();
 
-    /** The range with its options. */
-    final ScanRequest scan;
+    /** The prefix, the bounds and the options, as the program has given them. */
+    private final ScanRequest given;
 
-    private Range(ScanRequest.Builder scan) {
-        this.scan = scan.build();
-    }
-
-    /** The end is null if there is none. */
-    private static <K> Range<K> of(ByteString start, ByteString end, boolean hasEnd) {
-        var range = KeyRange.newBuilder();
-        if (!start.isEmpty()) {
-            range.setLower(Bound.newBuilder().setKey(start).setInclusive(true));
-        }
-        if (end != null) {
-            range.setUpper(Bound.newBuilder().setKey(end).setInclusive(hasEnd));
-        }
-        return new Range<>(ScanRequest.newBuilder().setRange(range));
+    private Range(ScanRequest.Builder given) {
+        this.given = given.build();
     }
 
     /** All keys. */
     public static <K> Range<K> all() {
-        return of(ByteString.EMPTY, null, false);
+        return new Range<>(ScanRequest.newBuilder());
     }
 
     /** This key and all higher ones. */
     public static <K> Range<K> from(K start) {
-        return of(encode(start), null, false);
+        return Range.<K>all().startingAt(start);
     }
 
     /** The keys from start on that are lower than end. */
     public static <K> Range<K> between(K start, K end) {
-        return of(encode(start), encode(end), false);
+        return from(start).to(end);
     }
 
     /** One key. */
     public static <K> Range<K> only(K key) {
-        return of(encode(key), encode(key), true);
+        return from(key).through(key);
     }
 
     /** The keys that begin with this text or these bytes. */
     public static <K> Range<K> prefix(K prefix) {
-        byte[] end = encode(prefix).toByteArray();
-        int length = end.length;
-        while (length > 0 && ++end[length - 1] == 0) {
-            length--;
-        }
-        return of(encode(prefix), length == 0 ? null : ByteString.copyFrom(end, 0, length), false);
+        return new Range<>(ScanRequest.newBuilder().setPrefix(encode(prefix)));
+    }
+
+    /** Keeps this key and the higher ones. */
+    public Range<K> startingAt(K key) {
+        return with(Bounds.above(given.getRange(), encode(key), true));
+    }
+
+    /** Keeps the keys that are higher than this one. */
+    public Range<K> after(K key) {
+        return with(Bounds.above(given.getRange(), encode(key), false));
+    }
+
+    /** Keeps the keys that are lower than this one. */
+    public Range<K> to(K key) {
+        return with(Bounds.below(given.getRange(), encode(key), false));
+    }
+
+    /** Keeps this key and the lower ones. */
+    public Range<K> through(K key) {
+        return with(Bounds.below(given.getRange(), encode(key), true));
+    }
+
+    private Range<K> with(KeyRange bounds) {
+        return new Range<>(given.toBuilder().setRange(bounds));
     }
 
     /** Makes scans and pages begin with the highest key. */
     public Range<K> reverse() {
-        return new Range<>(scan.toBuilder().setOrder(Order.ORDER_DESCENDING));
+        return new Range<>(given.toBuilder().setOrder(Order.ORDER_DESCENDING));
     }
 
     /** Makes scans, pages, watches and mirrors leave out the values. */
     public Range<K> keysOnly() {
-        return new Range<>(scan.toBuilder().setKeysOnly(true));
+        return new Range<>(given.toBuilder().setKeysOnly(true));
     }
 
     /** Makes scans, and all pages together, end after this number of rows. */
@@ -76,23 +87,54 @@ public final class Range<K> {
         if (rows < 1) {
             throw new IllegalArgumentException("a limit must be positive");
         }
-        return new Range<>(scan.toBuilder().setLimit(rows));
+        return new Range<>(given.toBuilder().setLimit(rows));
     }
 
-    /** The keys, for calls that would ignore a limit. */
+    /**
+     * Makes a scan, or the first page, skip this number of rows in its order. The nodes do not read them, except in a hashed
+     * keyspace, where the most is 10,000. Needs feature level 6, and excludes {@link #delimiter}.
+     */
+    public Range<K> offset(long rows) {
+        if (rows < 0) {
+            throw new IllegalArgumentException("an offset must not be negative");
+        }
+        return new Range<>(given.toBuilder().setOffset(rows));
+    }
+
+    /**
+     * Makes scans and pages return only the first row of each group, in their order. Keys that agree up to the first
+     * delimiter after the {@link #prefix} are a group. With {@link #keysOnly}, a key ends after that delimiter, as the name
+     * of a folder. An empty delimiter makes no groups. Needs feature level 6.
+     */
+    public Range<K> delimiter(K delimiter) {
+        return new Range<>(given.toBuilder().setDelimiter(encode(delimiter)));
+    }
+
+    /** Nodes before release 0.6 take either a prefix or bounds, so only groups name their prefix. */
+    ScanRequest.Builder scan() {
+        var scan = given.toBuilder().setRange(Bounds.withPrefix(given.getRange(), given.getPrefix()));
+        return given.getDelimiter().isEmpty() ? scan.clearPrefix() : scan;
+    }
+
+    /** The scan, for calls that cannot skip rows. */
+    ScanRequest.Builder plainScan() {
+        if (skipsRows(given)) {
+            throw new IllegalArgumentException(
+                    "only scans and pages outside transactions can have an offset or a delimiter");
+        }
+        return scan();
+    }
+
+    static boolean skipsRows(ScanRequestOrBuilder scan) {
+        return scan.getOffset() != 0 || !scan.getDelimiter().isEmpty();
+    }
+
+    /** The keys, for calls that would ignore a limit, too. */
     KeyRange keys() {
-        if (scan.hasLimit()) {
+        if (given.hasLimit()) {
             throw new IllegalArgumentException("only scans and pages can have a limit");
         }
-        return scan.getRange();
-    }
-
-    boolean contains(ByteString key) {
-        KeyRange range = scan.getRange();
-        return ORDER.compare(key, range.getLower().getKey()) >= 0
-                && (!range.hasUpper()
-                        || ORDER.compare(key, range.getUpper().getKey())
-                                < (range.getUpper().getInclusive() ? 1 : 0));
+        return plainScan().getRange();
     }
 
     static ByteString encode(Object key) {

@@ -1,6 +1,7 @@
 package io.meridian.client;
 
 import com.google.protobuf.ByteString;
+import com.google.protobuf.InvalidProtocolBufferException;
 import io.meridian.client.MeridianException.Outcome;
 import io.meridian.client.internal.Calls;
 import io.meridian.client.internal.Errors;
@@ -26,9 +27,7 @@ import java.time.Instant;
 import java.util.ArrayDeque;
 import java.util.ArrayList;
 import java.util.HexFormat;
-import java.util.Iterator;
 import java.util.List;
-import java.util.NoSuchElementException;
 import java.util.Optional;
 import java.util.concurrent.CompletableFuture;
 import java.util.function.Function;
@@ -44,6 +43,8 @@ record Rows<K>(Calls calls, String name, Function<ByteString, K> keys, Session s
     private static final int PAGE_ROWS_MAX = 10_000;
     /** The feature level from which an increment can have a TTL. */
     private static final int LEVEL_OF_INCREMENT_TTL = 5;
+    /** The feature level from which a scan can have an offset or a delimiter. */
+    private static final int LEVEL_OF_OFFSETS = 6;
 
     Rows<K> with(Session other, Duration time) {
         return new Rows<>(calls, name, keys, other, time);
@@ -139,14 +140,36 @@ record Rows<K>(Calls calls, String name, Function<ByteString, K> keys, Session s
 
     /** Reads a page, and moves the request on to the next one. */
     CompletableFuture<ScanReply> nextPage(Plan plan, ScanRequest.Builder scan, Read read) {
-        return calls.read(
-                        plan,
-                        Request.newBuilder().setScan(scan.setKeyspace(name).setOptions(options(read))))
-                .thenApply(reply -> {
-                    reply.getScan().getReadsList().forEach(info -> observe(read, info));
-                    scan.setPageToken(reply.getScan().getNextPageToken());
-                    return reply.getScan();
-                });
+        // A node passes packed rows on as they are.
+        var request = Request.newBuilder().setScan(complete(scan.setPacked(true), read));
+        CompletableFuture<Reply> answer = Range.skipsRows(scan)
+                ? calls.requireLevelToRead(plan, LEVEL_OF_OFFSETS, "a scan with an offset or a delimiter")
+                        .thenCompose(none -> calls.read(plan, request))
+                : calls.read(plan, request);
+        return answer.thenApply(reply -> acceptPage(scan, read, unpack(reply.getScan())));
+    }
+
+    /** PackedRows has its rows in the same field as ScanReply. */
+    private static ScanReply unpack(ScanReply page) {
+        try {
+            return page.toBuilder()
+                    .clearPackedRows()
+                    .mergeFrom(page.getPackedRows())
+                    .build();
+        } catch (InvalidProtocolBufferException damaged) {
+            throw Errors.of("INTERNAL", "the answer of the node is damaged: " + damaged.getMessage());
+        }
+    }
+
+    /** Returns the request with the keyspace and the options of a read. */
+    ScanRequest complete(ScanRequest.Builder scan, Read read) {
+        return scan.setKeyspace(name).setOptions(options(read)).build();
+    }
+
+    ScanReply acceptPage(ScanRequest.Builder scan, Read read, ScanReply page) {
+        page.getReadsList().forEach(info -> observe(read, info));
+        scan.setPageToken(page.getNextPageToken());
+        return page;
     }
 
     CompletableFuture<Page<K>> page(Plan plan, Range<K> range, int size, String cursor, Read read) {
@@ -154,11 +177,7 @@ record Rows<K>(Calls calls, String name, Function<ByteString, K> keys, Session s
             throw new IllegalArgumentException("a page has at least one row");
         }
         return fill(
-                plan,
-                range.scan.toBuilder().setPageToken(tokenOf(cursor == null ? "" : cursor)),
-                size,
-                read,
-                new ArrayList<>());
+                plan, range.scan().setPageToken(tokenOf(cursor == null ? "" : cursor)), size, read, new ArrayList<>());
     }
 
     private CompletableFuture<Page<K>> fill(
@@ -172,32 +191,6 @@ record Rows<K>(Calls calls, String name, Function<ByteString, K> keys, Session s
                     return CompletableFuture.completedFuture(new Page<>(
                             rows, HexFormat.of().formatHex(scan.getPageToken().toByteArray())));
                 });
-    }
-
-    /** Fetches pages as the iterator needs them. Each has its own timeout. */
-    Iterator<io.meridian.v1.Row> scan(Range<K> range, Read read) {
-        var scan = range.scan.toBuilder();
-        return new Iterator<>() {
-            private Iterator<io.meridian.v1.Row> page;
-
-            @Override
-            public boolean hasNext() {
-                while (page == null || !page.hasNext() && !scan.getPageToken().isEmpty()) {
-                    page = await("scan", plan -> nextPage(plan, scan, read))
-                            .getRowsList()
-                            .iterator();
-                }
-                return page.hasNext();
-            }
-
-            @Override
-            public io.meridian.v1.Row next() {
-                if (!hasNext()) {
-                    throw new NoSuchElementException();
-                }
-                return page.next();
-            }
-        };
     }
 
     CompletableFuture<Long> count(Plan plan, Range<K> range, Read read) {

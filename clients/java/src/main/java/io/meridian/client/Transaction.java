@@ -6,6 +6,7 @@ import io.meridian.client.internal.Calls;
 import io.meridian.client.internal.Errors;
 import io.meridian.client.internal.Identity;
 import io.meridian.client.internal.Plan;
+import io.meridian.client.internal.routing.Bounds;
 import io.meridian.client.internal.threads.Threads;
 import io.meridian.client.internal.transactions.Reads;
 import io.meridian.client.internal.transactions.Reads.Place;
@@ -13,6 +14,7 @@ import io.meridian.client.internal.transactions.Transactions;
 import io.meridian.v1.BatchItem;
 import io.meridian.v1.BatchRequest;
 import io.meridian.v1.GetReply;
+import io.meridian.v1.KeyRange;
 import io.meridian.v1.KeyedItem;
 import io.meridian.v1.KvGrpc;
 import io.meridian.v1.Order;
@@ -214,9 +216,9 @@ public final class Transaction {
     /** Reads the rows of a range. The transaction also runs again if a row is added there. Its ranges can have 16,384 rows. */
     public <K> List<Row<K>> scan(Keyspace<K> keyspace, Range<K> range) {
         checkUsable(keyspace);
+        var scan = range.plainScan().setWithChecks(true);
         Read read = prepareRead(keyspace.name());
-        List<Map.Entry<Place, BatchItem>> own = writesIn(keyspace.name(), range);
-        var scan = range.scan.toBuilder().setWithChecks(true);
+        List<Map.Entry<Place, BatchItem>> own = writesIn(keyspace.name(), scan.getRange());
         long limit = scan.hasLimit() ? scan.getLimit() : Long.MAX_VALUE;
         if (scan.hasLimit()) {
             // Each write can hide one row.
@@ -247,13 +249,14 @@ public final class Transaction {
         });
     }
 
-    private List<Map.Entry<Place, BatchItem>> writesIn(String keyspace, Range<?> range) {
-        var start = new Place(keyspace, range.scan.getRange().getLower().getKey());
+    private List<Map.Entry<Place, BatchItem>> writesIn(String keyspace, KeyRange range) {
+        var start = new Place(keyspace, range.getLower().getKey());
         // A stream of a part of a TreeMap would count all its entries first.
         List<Map.Entry<Place, BatchItem>> inside = new ArrayList<>();
-        for (var write : writes.tailMap(start, true).entrySet()) {
+        for (var write :
+                writes.tailMap(start, !Bounds.isBefore(start.key(), range)).entrySet()) {
             if (!write.getKey().keyspace().equals(keyspace)
-                    || !range.contains(write.getKey().key())) {
+                    || Bounds.isBeyond(write.getKey().key(), range)) {
                 break;
             }
             inside.add(write);

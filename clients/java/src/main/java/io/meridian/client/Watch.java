@@ -55,7 +55,7 @@ public final class Watch<K> implements AutoCloseable {
         var request = WatchRowsRequest.newBuilder()
                 .setKeyspace(rows.name())
                 .setRange(range.keys())
-                .setKeysOnly(range.scan.getKeysOnly())
+                .setKeysOnly(range.scan().getKeysOnly())
                 .setOrdered(options.contains(Option.ORDERED))
                 .setPrevious(options.contains(Option.PREVIOUS))
                 .setToken(this.token);

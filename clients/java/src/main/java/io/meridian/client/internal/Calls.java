@@ -149,16 +149,33 @@ public final class Calls {
     }
 
     private CompletableFuture<Reply> sendRead(Plan plan, Request request) {
-        ReadOptions options = optionsOf(request);
+        Way way = wayOf(request);
+        if (way.near == null) {
+            return send(plan, request, false, way.route);
+        }
+        return retry(plan, false, way.near, link -> link.call(request, plan));
+    }
+
+    /** A read goes to the near node, or else by its route, or else home. Both can be null. */
+    private record Way(Link near, Leaders.Route route) {}
+
+    private Way wayOf(Request read) {
+        ReadOptions options = optionsOf(read);
         if (nearest == null || options == null || needsLeader(options)) {
-            return send(plan, request, false, routeOf(request));
+            return new Way(null, routeOf(read));
         }
-        Leaders.Route route = isLinearizable(options) ? routeOf(request) : null;
+        Leaders.Route route = isLinearizable(options) ? routeOf(read) : null;
         Link near = route == null || route.link() == null ? nearest.link() : nearest.insteadOf(route.link());
-        if (near == null) {
-            return send(plan, request, false, route);
+        return new Way(near, route);
+    }
+
+    /** The link that the first attempt of a read would use. Null if that is not up. */
+    Link linkFor(Request read) {
+        Way way = wayOf(read);
+        if (way.near != null) {
+            return way.near;
         }
-        return retry(plan, false, near, link -> link.call(request, plan));
+        return way.route != null && way.route.link() != null ? way.route.link() : nodes.home();
     }
 
     /** Null for a request that reads no rows. */
@@ -257,14 +274,14 @@ public final class Calls {
     }
 
     /** Fails with VERSION_MISMATCH unless the cluster has a feature level. An older node would ignore the feature. */
-    public CompletableFuture<?> requireLevel(Plan plan, int level, String feature) {
+    public CompletableFuture<?> requireLevelToRead(Plan plan, int level, String feature) {
         Link home = nodes.home();
         if (home != null && home.greeting.getFeatureLevel() >= level) {
             return CompletableFuture.completedFuture(null);
         }
-        return beforeWrite(
+        return retry(
                 plan,
-                link -> link.ping(Duration.ofNanos(plan.left())).thenAccept(reply -> {
+                link -> within(plan, link.ping(Duration.ofNanos(plan.left()))).thenAccept(reply -> {
                     if (reply.getFeatureLevel() < level) {
                         throw Errors.of(
                                 "VERSION_MISMATCH",
@@ -274,9 +291,18 @@ public final class Calls {
                 }));
     }
 
+    /** The same, with the outcome of an unsent write. */
+    public CompletableFuture<?> requireLevel(Plan plan, int level, String feature) {
+        return unapplied(requireLevelToRead(plan, level, feature));
+    }
+
     /** Retries a step that a write needs first. */
     private <T> CompletableFuture<T> beforeWrite(Plan plan, Function<Link, CompletableFuture<T>> step) {
-        return retry(plan, link -> within(plan, step.apply(link))).exceptionally(thrown -> {
+        return unapplied(retry(plan, link -> within(plan, step.apply(link))));
+    }
+
+    private static <T> CompletableFuture<T> unapplied(CompletableFuture<T> step) {
+        return step.exceptionally(thrown -> {
             throw Errors.with(Errors.unwrap(thrown), Outcome.NOT_APPLIED);
         });
     }

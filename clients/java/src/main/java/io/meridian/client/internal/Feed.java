@@ -142,7 +142,7 @@ public final class Feed {
         Stream(Link link, Plan plan) {
             this.link = link;
             call = link.newCall(KvGrpc.getWatchRowsMethod(), CallOptions.DEFAULT);
-            link.watches.incrementAndGet();
+            link.streams.incrementAndGet();
             link.start(call, this, request.build(), plan);
         }
 
@@ -192,7 +192,7 @@ public final class Feed {
 
         @Override
         public void onClose(Status status, Metadata trailers) {
-            link.watches.decrementAndGet();
+            link.streams.decrementAndGet();
             MeridianException error = Errors.ofStatus(link.address, status.asException(trailers));
             CompletableFuture<WatchRowsReply> waiting;
             synchronized (this) {

@@ -1,23 +1,32 @@
 package io.meridian.client.internal;
 
 import com.google.protobuf.ByteString;
+import io.meridian.client.internal.routing.Bounds;
 import io.meridian.client.internal.threads.Threads;
 import io.meridian.v1.BatchItem;
 import io.meridian.v1.BatchRequest;
+import io.meridian.v1.CountRequest;
+import io.meridian.v1.KeyRange;
 import io.meridian.v1.KeyedItem;
 import io.meridian.v1.ListLeadersReply;
 import io.meridian.v1.ListLeadersRequest;
+import io.meridian.v1.Order;
+import io.meridian.v1.ReadInfo;
 import io.meridian.v1.Reply;
 import io.meridian.v1.Request;
 import io.meridian.v1.Role;
+import io.meridian.v1.ScanRequest;
 import io.meridian.v1.TopologyGrpc;
 import java.security.MessageDigest;
 import java.security.NoSuchAlgorithmException;
 import java.time.Duration;
 import java.util.Comparator;
+import java.util.List;
 import java.util.Map;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ConcurrentHashMap;
+import java.util.function.Predicate;
+import java.util.function.ToIntFunction;
 import java.util.stream.Stream;
 
 /**
@@ -27,6 +36,8 @@ import java.util.stream.Stream;
 final class Leaders {
     private static final int KEYSPACES_MAX = 1024;
     private static final int LINKS_MAX = 64;
+    /** Instead of the index of a range: the first rows of a read may have several leaders. */
+    private static final int SEVERAL = -1;
     /** The pause after a fetch or a dial. It doubles after each failure. */
     private static final long PAUSE_FIRST = Duration.ofSeconds(1).toNanos();
 
@@ -47,12 +58,22 @@ final class Leaders {
     record Route(Table table, long node, Link link) {
         /** Fetches the leaders again if another node has served the request. */
         Reply confirm(Reply reply) {
-            long served = servedBy(reply);
-            // A former leader answers as a follower.
-            if (served != 0 && served != node || reply.getGet().getRead().getRole() == Role.ROLE_FOLLOWER) {
+            if (isOutdatedBy(reply)) {
                 table.fetch();
             }
             return reply;
+        }
+
+        /** A former leader answers as a follower. */
+        private boolean isOutdatedBy(Reply reply) {
+            List<ReadInfo> reads = reply.hasScan()
+                    ? reply.getScan().getReadsList()
+                    : reply.getCount().getReadsList();
+            if (!reads.isEmpty()) {
+                return reads.stream().noneMatch(read -> read.getNode() == node && read.getRole() != Role.ROLE_FOLLOWER);
+            }
+            long served = servedBy(reply);
+            return served != 0 && served != node || reply.getGet().getRead().getRole() == Role.ROLE_FOLLOWER;
         }
     }
 
@@ -62,8 +83,15 @@ final class Leaders {
 
     /** Null for a request that has no single leader, or whose leader is not known. */
     Route route(Request request) {
+        if (request.hasScan()) {
+            ScanRequest scan = request.getScan();
+            return route(scan.getKeyspace(), leaders -> indexOf(leaders, scan));
+        } else if (request.hasCount()) {
+            CountRequest count = request.getCount();
+            return route(count.getKeyspace(), leaders -> lowestIndex(leaders, count.getRange()));
+        }
         Place place = placeOf(request);
-        return place == null ? null : route(place.keyspace, place.key);
+        return place == null ? null : route(place.keyspace, leaders -> indexOf(leaders, place.key));
     }
 
     /** The row by which a request finds its partition. */
@@ -131,10 +159,14 @@ final class Leaders {
         return reply.getBatch().getTransaction().getInfo().getNode();
     }
 
-    private Route route(String keyspace, ByteString key) {
+    private Route route(String keyspace, ToIntFunction<ListLeadersReply> chooseRange) {
         Table table = tableOf(keyspace);
         ListLeadersReply leaders = table.leaders;
-        long node = leaders.getRangesCount() == 0 ? 0 : nodeOf(leaders, key);
+        int index = leaders.getRangesCount() > 1 ? chooseRange.applyAsInt(leaders) : 0;
+        if (index == SEVERAL) {
+            return null;
+        }
+        long node = leaders.getRangesCount() == 0 ? 0 : leaders.getRanges(index).getNode();
         String address = leaders.getAddressesOrDefault(node, null);
         if (address == null) {
             table.fetch();
@@ -152,19 +184,42 @@ final class Leaders {
         return new Route(table, node, link);
     }
 
-    private static long nodeOf(ListLeadersReply leaders, ByteString key) {
+    private static int indexOf(ListLeadersReply leaders, ByteString key) {
+        ByteString position = leaders.getHashed() ? hash(key) : key;
+        return lastIndex(leaders, start -> ORDER.compare(start, position) <= 0);
+    }
+
+    /** The index for the first rows of a scan, or {@link #SEVERAL}. */
+    private static int indexOf(ListLeadersReply leaders, ScanRequest scan) {
+        int lowest = lowestIndex(leaders, scan.getRange());
+        if (lowest == SEVERAL) {
+            return SEVERAL;
+        }
+        int highest = lastIndex(leaders, start -> !Bounds.isBeyond(start, scan.getRange()));
+        // Only nodes know where a page token continues.
+        if (lowest != highest && !scan.getPageToken().isEmpty()) {
+            return SEVERAL;
+        }
+        return scan.getOrder() == Order.ORDER_DESCENDING ? highest : lowest;
+    }
+
+    private static int lowestIndex(ListLeadersReply leaders, KeyRange keys) {
+        return leaders.getHashed() ? SEVERAL : indexOf(leaders, keys.getLower().getKey());
+    }
+
+    /** The index of the last range whose start is low enough, or 0. */
+    private static int lastIndex(ListLeadersReply leaders, Predicate<ByteString> isLowEnough) {
         int low = 0;
         int high = leaders.getRangesCount() - 1;
-        ByteString position = leaders.getHashed() && high > 0 ? hash(key) : key;
         while (low < high) {
             int middle = (low + high + 1) >>> 1;
-            if (ORDER.compare(leaders.getRanges(middle).getStart(), position) <= 0) {
+            if (isLowEnough.test(leaders.getRanges(middle).getStart())) {
                 low = middle;
             } else {
                 high = middle - 1;
             }
         }
-        return leaders.getRanges(low).getNode();
+        return low;
     }
 
     private static ByteString hash(ByteString key) {

@@ -40,7 +40,7 @@ public final class Link {
     private static final Duration PING_MAX = Duration.ofSeconds(30);
     /** A watch is quiet for seconds, so only pings show that its node is frozen. */
     private static final long PING_EVERY = Duration.ofSeconds(1).toNanos();
-    /** Without watches, one of this many pings is sent. */
+    /** Without streams, one of this many pings is sent. */
     private static final int IDLE_PINGS = 30;
     /** The time for the attempts at a node with trouble to end. */
     private static final long GRACE = Duration.ofSeconds(2).toNanos();
@@ -58,7 +58,7 @@ public final class Link {
     final Channel channel;
 
     final Health health = new Health();
-    final AtomicInteger watches = new AtomicInteger();
+    final AtomicInteger streams = new AtomicInteger();
     /** Completes with the reason when the link has ended. */
     final CompletableFuture<MeridianException> end = new CompletableFuture<>();
     /** The latest answer to a ping. */
@@ -258,7 +258,7 @@ public final class Link {
         if (end.isDone()) {
             return;
         }
-        if (watches.get() > 0 || count % IDLE_PINGS == 0) {
+        if (streams.get() > 0 || count % IDLE_PINGS == 0) {
             pingSoon();
         }
         Threads.after(PING_EVERY, () -> monitor(count + 1));
@@ -282,7 +282,7 @@ public final class Link {
         }
         Pipeline.Load load = pipeline.sweep();
         long oldest = Math.max(load.oldest(), sweepUnaries());
-        if (!hasAttempts() && (isRetired.get() || isDraining && watches.get() == 0)) {
+        if (!hasAttempts() && (isRetired.get() || isDraining && streams.get() == 0)) {
             close("is not needed any more");
             return;
         }
@@ -320,7 +320,7 @@ public final class Link {
         return oldest;
     }
 
-    /** Closes the link when its attempts and watches have ended. */
+    /** Closes the link when its attempts and streams have ended. */
     void drain() {
         isDraining = true;
         sweepLater();
