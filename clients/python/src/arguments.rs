@@ -52,6 +52,14 @@ impl KeyKind {
         }
     }
 
+    /// The bytes of a prefix.
+    pub(crate) fn prefix(self, prefix: &Bound<'_, PyAny>) -> PyResult<Bytes> {
+        match self {
+            Self::Bytes => to_bytes(prefix),
+            Self::Integers => Err(PyTypeError::new_err("integer keys have no prefix; give a start and an end")),
+        }
+    }
+
     /// One end of a range. `None` leaves it open.
     fn end(self, key: Option<&Bound<'_, PyAny>>, is_inclusive: bool) -> PyResult<End<Bytes>> {
         Ok(match key {

@@ -129,6 +129,21 @@ impl Rows {
         })
     }
 
+    fn count_prefix(
+        &self,
+        py: Python<'_>,
+        prefix: &Bound<'_, PyAny>,
+        range: Range<'_>,
+        options: ReadOptions,
+    ) -> PyResult<Py<PyAny>> {
+        let open = self.opener();
+        let prefix = self.kind.prefix(prefix)?;
+        let range = self.kind.range(&range)?;
+        self.core.get().run(py, Call::read(options.deadline), move |client, deadline| async move {
+            read_with!(open(&client)?.count(range).prefix(prefix), options).deadline(deadline.left()).await
+        })
+    }
+
     fn put(
         &self,
         py: Python<'_>,
@@ -170,10 +185,7 @@ impl Rows {
 
     /// The start and the end of the keys that begin with a prefix.
     fn range_of_prefix(&self, prefix: &Bound<'_, PyAny>) -> PyResult<(Vec<u8>, Option<Vec<u8>>)> {
-        if self.kind == KeyKind::Integers {
-            return Err(PyTypeError::new_err("integer keys have no prefix; give a start and an end"));
-        }
-        let prefix = to_bytes(prefix)?;
+        let prefix = self.kind.prefix(prefix)?;
         Ok((prefix.to_vec(), key::prefix_end(&prefix).map(Vec::from)))
     }
 

@@ -13,10 +13,20 @@ use pyo3::prelude::*;
 use std::{pin::Pin, sync::Arc, time::Duration};
 use tokio::sync::Mutex;
 
-/// What a scan reads: a range or a prefix; then whether it is reversed, its limit, whether only keys are returned, rows
-/// per page, the token of the first page, and whether partitions that do not answer are left out.
-pub(crate) type ScanOptions<'py> =
-    (Range<'py>, Option<Bound<'py, PyAny>>, bool, Option<u64>, bool, Option<u32>, Option<Bound<'py, PyAny>>, bool);
+/// What a scan reads: a range and a prefix; then whether it is reversed, its limit, whether only keys are returned, rows
+/// per page, the token of the first page, whether partitions that do not answer are left out, the offset, and the delimiter.
+pub(crate) type ScanOptions<'py> = (
+    Range<'py>,
+    Option<Bound<'py, PyAny>>,
+    bool,
+    Option<u64>,
+    bool,
+    Option<u32>,
+    Option<Bound<'py, PyAny>>,
+    bool,
+    i128,
+    Option<Bound<'py, PyAny>>,
+);
 
 /// Returns the function that makes the scan.
 pub(crate) fn prepare(
@@ -24,15 +34,16 @@ pub(crate) fn prepare(
     scan: ScanOptions<'_>,
     options: ReadOptions,
 ) -> PyResult<impl FnOnce(&Keyspace) -> Scan<RawKeys> + Send + use<>> {
-    let (range, prefix, reverse, limit, keys_only, page_rows, page_token, skip_unavailable) = scan;
+    let (range, prefix, reverse, limit, keys_only, page_rows, page_token, skip_unavailable, offset, delimiter) = scan;
     let range = kind.range(&range)?;
     let prefix = prefix.map(|prefix| to_bytes(&prefix)).transpose()?;
     let page_token = page_token.map(|token| to_bytes(&token)).transpose()?;
+    let offset = u64::try_from(offset)
+        .map_err(|_| errors::value_error(format!("the offset {offset} is not an integer from 0 to 2^64 - 1")))?;
+    let delimiter = delimiter.map(|delimiter| to_bytes(&delimiter)).transpose()?;
     Ok(move |rows: &Keyspace| {
-        let scan = match prefix {
-            Some(prefix) => rows.scan_prefix(prefix),
-            None => rows.scan(range),
-        };
+        let scan = rows.scan(range).prefix(prefix.unwrap_or_default());
+        let scan = scan.offset(offset).delimiter(delimiter.unwrap_or_default());
         let mut scan = read_with!(scan, &options);
         if let Some(deadline) = options.deadline {
             scan = scan.deadline(deadline);

@@ -95,3 +95,14 @@ def test_a_watch_of_a_closed_client_says_so(meridian_cluster: Cluster) -> None:
     with pytest.raises(RuntimeError, match="^the client was closed$"):
         next(watch)
     closing.join()
+
+
+def test_an_offset_is_a_natural_number_and_cannot_be_split(rows: Keyspace[bytes]) -> None:
+    rows.batch().put("a/1", "").put("a/2", "").put("b", "").write()
+    assert [row.key for row in rows.scan("a/2", offset=1)] == [b"b"]
+    assert [row.key for row in rows.scan(delimiter="/", keys_only=True)] == [b"a/", b"b"]
+    for offset in (-1, 2**64):
+        with pytest.raises(ValueError, match="offset"):
+            rows.scan(offset=offset).all()
+    with pytest.raises(InvalidFieldError):
+        rows.scan(offset=1).split(2)

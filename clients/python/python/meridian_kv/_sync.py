@@ -501,6 +501,10 @@ class Keyspace(Generic[K]):
         self,
         prefix: Value,
         *,
+        start: Value | None = None,
+        end: Value | None = None,
+        include_start: bool = True,
+        include_end: bool = False,
         consistency: Consistency | None = None,
         max_staleness: Seconds | None = None,
         session: Session | None = None,
@@ -508,9 +512,9 @@ class Keyspace(Generic[K]):
         or_degrade: bool = False,
         deadline: Seconds | None = None,
     ) -> int:
-        """Counts the rows whose keys begin with `prefix`."""
+        """Counts the rows whose keys begin with `prefix`. With `start` or `end`, counts only those in this range."""
         options = (consistency, max_staleness, session, or_degrade, deadline, version_of(at))
-        return self._rows.count((*self._rows.range_of_prefix(prefix), True, False), options)
+        return self._rows.count_prefix(prefix, (start, end, include_start, include_end), options)
 
     def count(
         self,
@@ -539,6 +543,8 @@ class Keyspace(Generic[K]):
         include_end: bool = False,
         reverse: bool = False,
         limit: int | None = None,
+        offset: int = 0,
+        delimiter: Value | None = None,
         keys_only: bool = False,
         page_rows: int | None = None,
         page_token: bytes | None = None,
@@ -560,21 +566,32 @@ class Keyspace(Generic[K]):
             include_end: Whether a row with the key `end` belongs to the range.
             reverse: Returns the highest key first. `start` and `end` keep their meaning.
             limit: The largest number of rows.
+            offset: Skips this number of rows in the order of the scan, unless there is a `page_token`. The nodes do not read
+                them, except in a hashed keyspace, where the most is 10,000. Needs feature level 6.
+            delimiter: Returns only the first row of each group, in the order of the scan. Keys that agree up to the first
+                delimiter after the prefix are a group. With `keys_only`, a key ends after that delimiter, as the name of a
+                folder. Needs feature level 6, and excludes `offset`.
             keys_only: Returns keys and versions without values.
             page_rows: The largest number of rows that are fetched at once; 1,000 by default.
             page_token: Continues an earlier scan with the same arguments, from its `Page.next`.
             skip_unavailable: Leaves out partitions that cannot answer, and names their ranges in `Page.missing`.
         """
         range_ = (start, end, include_start, include_end)
-        scan = (range_, None, reverse, limit, keys_only, page_rows, page_token, skip_unavailable)
+        scan = (range_, None, reverse, limit, keys_only, page_rows, page_token, skip_unavailable, offset, delimiter)
         return Scan(self._rows, scan, (consistency, max_staleness, session, or_degrade, deadline, version_of(at)))
 
     def scan_prefix(
         self,
         prefix: Value,
         *,
+        start: Value | None = None,
+        end: Value | None = None,
+        include_start: bool = True,
+        include_end: bool = False,
         reverse: bool = False,
         limit: int | None = None,
+        offset: int = 0,
+        delimiter: Value | None = None,
         keys_only: bool = False,
         page_rows: int | None = None,
         page_token: bytes | None = None,
@@ -586,9 +603,9 @@ class Keyspace(Generic[K]):
         or_degrade: bool = False,
         deadline: Seconds | None = None,
     ) -> Scan[K]:
-        """Reads the rows whose keys begin with `prefix`. The arguments are those of `scan`."""
-        range_ = (None, None, True, False)
-        scan = (range_, prefix, reverse, limit, keys_only, page_rows, page_token, skip_unavailable)
+        """Reads the rows whose keys begin with `prefix`. The arguments are those of `scan`, so `start` and `end` narrow it."""
+        range_ = (start, end, include_start, include_end)
+        scan = (range_, prefix, reverse, limit, keys_only, page_rows, page_token, skip_unavailable, offset, delimiter)
         return Scan(self._rows, scan, (consistency, max_staleness, session, or_degrade, deadline, version_of(at)))
 
     def watch(
@@ -683,7 +700,8 @@ class Scan(Generic[K]):
     def split(self, parts: int) -> list[Scan[K]]:
         """Divides the scan into at most `parts` scans of about equally many partitions, which can run at the same time.
 
-        Together they return each row once. A scan of a hashed keyspace stays whole, and one with a `limit` is refused.
+        Together they return each row once. A scan of a hashed keyspace stays whole. One with a `limit`, an `offset` or a
+        `delimiter` is refused.
         """
         tokens = self._rows.split(self._scan, self._options, parts)
         return [Scan(self._rows, (*self._scan[:6], token, *self._scan[7:]), self._options) for token in tokens]
