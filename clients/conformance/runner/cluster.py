@@ -32,6 +32,12 @@ class Cluster(Nodes):
         self.run("keyspace", "create", name, *arguments)
         return name
 
+    def load(self, keyspace, rows):
+        """Writes many pairs of a key and a value, which are plain text."""
+        file = self.folder / f"{keyspace}.tsv"
+        file.write_text("".join(f"{key}\t{value}\n" for key, value in rows))
+        self.run("kv", "load", file, "--keyspace", keyspace)
+
     def _up(self, addresses):
         return [address for node, address in enumerate(addresses) if node not in self._down]
 

@@ -59,6 +59,11 @@ def age_increment(increment):
     increment.ClearField("ttl_ms")
 
 
+def age_scan(scan):
+    scan.ClearField("offset")
+    scan.ClearField("delimiter")
+
+
 def age_pipeline(message):
     message.ClearField("traces")
     for request in message.requests:
@@ -66,6 +71,8 @@ def age_pipeline(message):
             age_get(request.get)
         if request.HasField("increment"):
             age_increment(request.increment)
+        if request.HasField("scan"):
+            age_scan(request.scan)
 
 
 def age_watch(watch):
@@ -86,6 +93,8 @@ REQUESTS = {
     "/meridian.v1.Kv/Get": (kv.GetRequest, age_get),
     "/meridian.v1.Kv/Increment": (kv.IncrementRequest, age_increment),
     "/meridian.v1.Kv/Pipeline": (kv.PipelineRequest, age_pipeline),
+    "/meridian.v1.Kv/Scan": (kv.ScanRequest, age_scan),
+    "/meridian.v1.Kv/ScanStream": (kv.ScanRequest, age_scan),
     "/meridian.v1.Kv/WatchRows": (kv.WatchRowsRequest, age_watch),
 }
 REPLIES = {

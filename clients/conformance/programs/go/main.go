@@ -40,12 +40,12 @@ func (t *text) UnmarshalText(encoded []byte) error {
 }
 
 type request struct {
-	ID, Request, Size, Limit, Repeat                      int
+	ID, Request, Size, Limit, Repeat, Offset, HoldAt      int
 	TimeoutMs, TTLMs, StalenessMs, BusyMs                 time.Duration
 	Op, Keyspace, Name, Session, Lease, Level, Token      string
 	TokenFile, CAFile, ClusterID, Client, Owner           string
-	Key, Value, Prefix                                    text
-	IfValue                                               *text
+	Key, Value, Prefix, Delimiter                         text
+	IfValue, From, After, To, Through                     *text
 	At, IfVersion                                         uint64 `json:",string"`
 	Delta                                                 int64  `json:",string"`
 	IfAbsent, IfPresent, Atomic, Reverse, Ordered, Weaker bool
@@ -122,7 +122,19 @@ func valueOf(row meridian.Row, found bool) any {
 func (r request) value() []byte { return []byte(strings.Repeat(string(r.Value), max(r.Repeat, 1))) }
 
 func (r request) keys() meridian.Range {
-	keys := meridian.Prefix(string(r.Prefix))
+	keys := meridian.Prefix(string(r.Prefix)).Offset(r.Offset).Delimiter(string(r.Delimiter))
+	if r.From != nil {
+		keys = keys.From(string(*r.From))
+	}
+	if r.After != nil {
+		keys = keys.After(string(*r.After))
+	}
+	if r.To != nil {
+		keys = keys.To(string(*r.To))
+	}
+	if r.Through != nil {
+		keys = keys.Through(string(*r.Through))
+	}
 	if r.Reverse {
 		keys = keys.Reverse()
 	}
@@ -230,8 +242,21 @@ func scan(ctx context.Context, rows meridian.Keyspace, r request) (any, error) {
 		} else {
 			found = append(found, []any{text(row.Key), text(row.Value)})
 		}
+		if len(found) == r.HoldAt {
+			hold(ctx, rows, string(r.Key))
+		}
 	}
 	return found, nil
+}
+
+// hold waits until a row exists, or cannot be read.
+func hold(ctx context.Context, rows meridian.Keyspace, key string) {
+	for {
+		if _, found, err := rows.Get(ctx, key); found || err != nil {
+			return
+		}
+		time.Sleep(20 * time.Millisecond)
+	}
 }
 
 // step returns what it has read, or nothing.
@@ -407,7 +432,7 @@ func runCall(ctx context.Context, client *meridian.Client, r request) (any, erro
 		page, err := rows.Page(ctx, r.keys(), r.Size, r.Token)
 		return object{"rows": pairs(page.Rows), "token": page.Next}, err
 	case "count":
-		return rows.Count(ctx, r.keys())
+		return rows.Count(ctx, r.keys(), r.readOptions()...)
 	case "deleteRange":
 		return rows.DeleteRange(ctx, r.keys())
 	case "clusterId":

@@ -29,6 +29,32 @@ func TestWhatOnlyGoHas(t *testing.T) {
 			t.Error(err)
 		}
 	})
+	t.Run("an offset or a delimiter is refused where it would be ignored", func(t *testing.T) {
+		for _, keys := range []meridian.Range{meridian.All().Offset(1), meridian.All().Delimiter("/"), meridian.Range{}.After("a")} {
+			_, ofDelete := rows.DeleteRange(ctx, keys)
+			_, ofCount := rows.Count(ctx, keys)
+			_, ofMirror := rows.Mirror(ctx, keys)
+			_, ofNegative := rows.Page(ctx, keys.Offset(-1), 1, "")
+			ofTransaction := cluster.Client.Transact(ctx, func(t *meridian.Txn) error {
+				_, err := t.Scan(rows, keys)
+				return err
+			})
+			for index, err := range []error{ofDelete, ofCount, ofMirror, ofNegative, ofTransaction} {
+				if !errors.Is(err, meridian.ErrInvalidField) {
+					t.Error(index, err)
+				}
+			}
+		}
+	})
+	t.Run("the test cluster lists folders, and a bound leaves the original range alone", func(t *testing.T) {
+		_, _ = rows.Batch(ctx, meridian.Put("tree/a/1", nil), meridian.Put("tree/a/2", nil))
+		tree := meridian.Prefix("tree/")
+		_ = tree.After("tree/z")
+		page, err := rows.Page(ctx, tree.Delimiter("/").KeysOnly(), 5, "")
+		if len(page.Rows) != 1 || page.Rows[0].Key != "tree/a/" {
+			t.Error(page, err)
+		}
+	})
 	t.Run("an error of the function ends a transaction without its writes", func(t *testing.T) {
 		mine := errors.New("mine")
 		err := cluster.Client.Transact(ctx, func(t *meridian.Txn) error { t.Put(rows, "never", nil); return mine })

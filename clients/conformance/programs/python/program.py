@@ -49,6 +49,20 @@ def parts(r):
     return {"keys_only": r.get("keysOnly", False)}
 
 
+def bounds(r):
+    return {
+        "start": raw(r.get("from", r.get("after"))),
+        "end": raw(r.get("to", r.get("through"))),
+        "include_start": "after" not in r,
+        "include_end": "through" in r,
+    }
+
+
+def listing(r):
+    order = {"reverse": r.get("reverse", False), "limit": r.get("limit")}
+    return {**bounds(r), **order, **parts(r), "offset": r.get("offset", 0), "delimiter": raw(r.get("delimiter"))}
+
+
 def read(r):
     return {
         "consistency": None if r.get("level") == "bounded" else r.get("level"),
@@ -118,7 +132,7 @@ async def transaction(client, rows, r):
 async def page(rows, r):
     found, token = [], bytes.fromhex(r["token"])
     while True:
-        scan = rows.scan_prefix(raw(r["prefix"]), page_rows=r["size"] - len(found), page_token=token, **parts(r))
+        scan = rows.scan_prefix(raw(r["prefix"]), page_rows=r["size"] - len(found), page_token=token, **listing(r))
         part = await anext(scan.pages())
         found, token = found + part.rows, part.next
         if not token or len(found) == r["size"]:
@@ -219,14 +233,13 @@ async def run_call(client, r):
                 await numbers.put(int(number), "")
             return [str(row.key) for row in await numbers.scan(1).all()]
         case "scan":
-            order = {"reverse": r.get("reverse", False), "limit": r.get("limit")}
-            scan = rows.scan_prefix(prefix, **order, **parts(r), **read(r), **call)
+            scan = rows.scan_prefix(prefix, **listing(r), **read(r), **call)
             found = await scan.all()
             return [[text(row.key), len(row.value)] for row in found] if r.get("sizes") else pairs(found)
         case "page":
             return await page(rows, r)
         case "count":
-            return await rows.count_prefix(prefix, **call)
+            return await rows.count_prefix(prefix, **bounds(r), **read(r), **call)
         case "deleteRange":
             return await rows.delete_prefix(prefix, **call)
         case "createKeyspace":

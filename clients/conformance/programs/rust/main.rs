@@ -3,14 +3,14 @@
 use bytes::Bytes;
 use futures_util::{TryStreamExt as _, future};
 use meridian::client::{
-    Client, Consistency, Error, Events, Expected, Guard, Keyspace, Lease, Mirror, Outcome, RawKeys, Row, Session, Time,
-    Transaction, Written, to_json,
+    Client, Consistency, Error, Events, Expected, Guard, Keyspace, Lease, Mirror, Outcome, RawKeys, Row, Scan, Session,
+    Time, Transaction, Written, to_json,
 };
 use meridian::proto::v1;
 use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use std::{any::Any, collections::HashMap, sync::Arc, sync::LazyLock, time::Duration};
+use std::{any::Any, collections::HashMap, ops::Bound, sync::Arc, sync::LazyLock, time::Duration};
 use tokio::time::Instant;
 
 #[derive(Deserialize, Default)]
@@ -26,6 +26,12 @@ struct Request {
     key: String,
     value: String,
     prefix: String,
+    delimiter: String,
+    from: Option<String>,
+    after: Option<String>,
+    to: Option<String>,
+    through: Option<String>,
+    offset: u64,
     token: String,
     level: String,
     delta: String,
@@ -126,7 +132,26 @@ fn written(result: &Written<RawKeys>) -> Value {
     json!({"applied": result.applied, "version": result.version.to_string(), "number": number})
 }
 
+fn bound(inclusive: Option<&str>, exclusive: Option<&str>) -> Bound<Bytes> {
+    match (inclusive, exclusive) {
+        (Some(key), _) => Bound::Included(raw(key)),
+        (None, Some(key)) => Bound::Excluded(raw(key)),
+        (None, None) => Bound::Unbounded,
+    }
+}
+
 impl Request {
+    fn bounds(&self) -> (Bound<Bytes>, Bound<Bytes>) {
+        (bound(self.from.as_deref(), self.after.as_deref()), bound(self.through.as_deref(), self.to.as_deref()))
+    }
+
+    fn scan_of(&self, rows: &Keyspace) -> Scan<RawKeys> {
+        let scan = rows.scan(self.bounds()).prefix(raw(&self.prefix));
+        let scan = scan.offset(self.offset).delimiter(raw(&self.delimiter));
+        let scan = maybe(if self.reverse { scan.reverse() } else { scan }, self.limit, |scan, rows| scan.limit(rows));
+        if self.keys_only { scan.keys_only() } else { scan }
+    }
+
     fn timeout(&self) -> Duration {
         Duration::from_millis(self.timeout_ms)
     }
@@ -252,8 +277,7 @@ async fn page(rows: &Keyspace, r: &Request) -> Answer {
     let (mut found, mut token) = (Vec::new(), unhex(&r.token));
     loop {
         let missing = u32::try_from(r.size - found.len()).expect("a small page");
-        let scan = rows.scan_prefix(raw(&r.prefix)).page_rows(missing).page_token(token);
-        let scan = if r.keys_only { scan.keys_only() } else { scan };
+        let scan = r.scan_of(rows).page_rows(missing).page_token(token);
         let part = scan.pages().try_next().await?.expect("a scan has a first page");
         found.extend(part.rows);
         token = part.next;
@@ -288,11 +312,14 @@ async fn create_keyspace(client: &Client, r: &Request) -> Answer {
 }
 
 async fn scan(rows: &Keyspace, r: &Request) -> Answer {
-    let scan = with_options!(rows.scan_prefix(raw(&r.prefix)).consistency(r.consistency()), r);
-    let scan = maybe(if r.reverse { scan.reverse() } else { scan }, r.limit, |scan, rows| scan.limit(rows));
-    let scan = if r.keys_only { scan.keys_only() } else { scan };
+    let scan = with_options!(r.scan_of(rows).consistency(r.consistency()), r);
     let found = maybe(scan, r.time(), |scan, time| scan.at(time)).await?;
     Ok(if r.sizes { found.iter().map(|row| json!([text(&row.key), row.value.len()])).collect() } else { pairs(&found) })
+}
+
+async fn count(rows: &Keyspace, r: &Request) -> Answer {
+    let count = with_options!(rows.count(r.bounds()).prefix(raw(&r.prefix)).consistency(r.consistency()), r);
+    Ok(json!(maybe(count, r.time(), |count, time| count.at(time)).await?))
 }
 
 async fn run(r: &Request) -> Answer {
@@ -382,7 +409,7 @@ async fn run_call(client: Client, r: &Request) -> Answer {
         }
         "scan" => scan(&rows, r).await?,
         "page" => page(&rows, r).await?,
-        "count" => json!(with_options!(rows.count(range), r).await?),
+        "count" => count(&rows, r).await?,
         "deleteRange" => json!(with_options!(rows.delete_range(range), r).await?),
         "clusterId" => json!(client.cluster_id()),
         "snapshot" => json!(client.snapshot([&r.keyspace]).await?.time().version().to_string()),

@@ -24,6 +24,25 @@ void test('unknown options and wrong types throw, and nothing is written', async
   assert.equal(await rows.get('wrong'), undefined);
 });
 
+void test('an offset or a delimiter is refused where it would be ignored', async () => {
+  await rows.batch(['tree/a/1', 'tree/a/2'].map((put) => ({ put, value: '' })));
+  for (const options of [
+    { prefix: 'tree/', offset: 1 },
+    { prefix: 'tree/', delimiter: '/' },
+  ]) {
+    await assert.rejects(rows.deleteRange(options), /unknown option/);
+    await assert.rejects(rows.count(options), /unknown option/);
+    await assert.rejects(
+      cluster.client.transaction((t) => t.scan(rows, options)),
+      /unknown option/,
+    );
+    assert.equal((await rows.page({ ...options, size: 5 })).items.length, 1);
+  }
+  await assert.rejects(rows.page({ offset: -1, size: 1 }), /offset must be/);
+  await assert.rejects(rows.count({ key: 'a', through: 'b' }), /either key/);
+  await assert.rejects(rows.deleteRange({ after: '' }), /all: true/);
+});
+
 void test('an option that is undefined keeps its meaning, and warns once', async () => {
   await nextTurn();
   const before = warnings.length;

@@ -14,7 +14,8 @@ type Request = Record<Texts, string> &
   Record<'id' | 'request' | 'size' | 'timeoutMs' | 'ttlMs' | 'busyMs', number> &
   Record<'addresses' | 'numbers' | 'keys', string[]> &
   Partial<Record<MaybeTexts | 'tokenFile' | 'caFile' | 'caPem' | 'clusterId' | 'traceparent', string>> &
-  Partial<Record<'limit' | 'repeat' | 'stalenessMs' | 'replicas' | 'partitions', number>> &
+  Partial<Record<'from' | 'after' | 'to' | 'through' | 'delimiter', string>> &
+  Partial<Record<'limit' | 'offset' | 'holdAt' | 'repeat' | 'stalenessMs' | 'replicas' | 'partitions', number>> &
   Partial<Record<Flags | 'tokenCallback' | 'oneConnection' | 'hashed' | 'sizes' | 'always' | 'caught', boolean>> & {
     steps: Request[];
     splitAt?: string[];
@@ -35,7 +36,17 @@ const bytes = (text: string): Buffer => Buffer.from(text, 'latin1');
 const text = (row: Row | undefined): string | null => row?.value.toString('latin1') ?? null;
 const pairs = (rows: Row[]) => rows.map((row) => [row.key.toString('latin1'), text(row)]);
 const written = ({ applied, version, number }: Written) => ({ applied, version, number: number ?? 0n });
-const rangeOf = (r: Request) => ({ prefix: bytes(r.prefix), reverse: r.reverse, limit: r.limit, keysOnly: r.keysOnly });
+const optional = (key?: string) => (key === undefined ? undefined : bytes(key));
+const keysOf = (r: Request) =>
+  given({
+    prefix: bytes(r.prefix),
+    from: optional(r.from),
+    after: optional(r.after),
+    to: optional(r.to),
+    through: optional(r.through),
+  });
+const rangeOf = (r: Request) => ({ ...keysOf(r), reverse: r.reverse, limit: r.limit, keysOnly: r.keysOnly });
+const listOf = (r: Request) => ({ ...rangeOf(r), offset: r.offset, delimiter: optional(r.delimiter) });
 const sessionOf = (r: Request) => ({ session: held.get(r.session) as Session | undefined });
 /** The keyspace with the same name at the client `owner`, if the request names one. */
 const ownersOr = (r: Request, rows: Keyspace) => (r.owner ? clients.get(r.owner)!.keyspace(rows.name) : rows);
@@ -104,6 +115,20 @@ async function sumOfGets(t: Transaction, rows: Keyspace, { prefix, size }: Reque
   let sum = 0;
   for (let number = 0; number < size; number++) sum += Number(text(await t.get(rows, `${prefix}${number}`)));
   return sum;
+}
+
+async function scan(rows: Keyspace, r: Request, call: CallOptions): Promise<unknown[]> {
+  const found = [];
+  for await (const row of rows.scan({ ...call, ...listOf(r), ...readOf(r) })) {
+    found.push([row.key.toString('latin1'), r.sizes ? row.value.length : text(row)]);
+    if (found.length === r.holdAt) await hold(rows, r.key, call);
+  }
+  return found;
+}
+
+/** Waits until a row exists, or cannot be read. */
+async function hold(rows: Keyspace, key: string, call: CallOptions): Promise<void> {
+  while (!(await rows.get(key, call).catch(() => true))) await sleep(20);
 }
 
 async function all(rows: AsyncIterable<Row>): Promise<Row[]> {
@@ -204,18 +229,16 @@ async function run(r: Request, call: CallOptions): Promise<unknown> {
     case 'integers':
       for (const number of r.numbers) await rows.put(BigInt(number), '', call);
       return (await all(rows.scan({ ...call, from: 1n }))).map((row) => row.intKey());
-    case 'scan': {
-      const found = await all(rows.scan({ ...call, ...rangeOf(r), ...readOf(r) }));
-      return r.sizes ? found.map((row) => [row.key.toString('latin1'), row.value.length]) : pairs(found);
-    }
+    case 'scan':
+      return scan(rows, r, call);
     case 'page': {
-      const { items, next } = await rows.page({ ...call, ...rangeOf(r), size: r.size, cursor: r.token });
+      const { items, next } = await rows.page({ ...call, ...listOf(r), size: r.size, cursor: r.token });
       return { rows: pairs(items), token: next ?? '' };
     }
     case 'count':
-      return rows.count({ ...call, prefix: bytes(r.prefix) });
+      return rows.count({ ...call, ...keysOf(r), ...readOf(r) });
     case 'deleteRange':
-      return rows.deleteRange({ ...call, prefix: bytes(r.prefix) });
+      return rows.deleteRange({ ...call, ...keysOf(r) });
     case 'clusterId':
       return client.clusterId;
     case 'snapshot':
@@ -236,7 +259,7 @@ async function runNamed(client: Client, r: Request, call: CallOptions): Promise<
       return (held.get(r.name) as Session).token;
     case 'watch': {
       const { token, ordered, previous, keysOnly } = r;
-      return keep(await rows.watch({ ...call, prefix: bytes(r.prefix), token, ordered, previous, keysOnly }));
+      return keep(await rows.watch({ ...call, ...keysOf(r), token, ordered, previous, keysOnly }));
     }
     case 'next': {
       const watch = held.get(r.name) as Watch;
@@ -244,7 +267,7 @@ async function runNamed(client: Client, r: Request, call: CallOptions): Promise<
       return { events, token: watch.token };
     }
     case 'mirror':
-      return keep(await rows.mirror({ ...call, prefix: bytes(r.prefix), keysOnly: r.keysOnly }));
+      return keep(await rows.mirror({ ...call, ...keysOf(r), keysOnly: r.keysOnly }));
     case 'mirrored':
       await (held.get(r.name) as Mirror).waitFor(BigInt(r.at ?? 0), call);
       return pairs((held.get(r.name) as Mirror).rows());

@@ -67,9 +67,23 @@ public final class Native {
             aWatchIsPolledOrListenedTo(rows);
             aNameMayHaveAnUnderscore(cluster);
             aCodecNamesTheKey(rows);
+            onlyScansSkipRows(cluster.client(), rows);
             hooksThatThrowHarmNoCall(cluster);
             aSourceOfTokensIsCalledAgain(cluster);
         }
+    }
+
+    private static void onlyScansSkipRows(Meridian client, Keyspace<String> rows) {
+        rows.put("tree/a/1", "");
+        rows.put("tree/a/2", "");
+        var tree = Range.prefix("tree/");
+        for (var range : List.of(tree.offset(1), tree.delimiter("/"))) {
+            thrownBy(IllegalArgumentException.class, () -> rows.deleteRange(range));
+            thrownBy(IllegalArgumentException.class, () -> rows.count(range));
+            thrownBy(IllegalArgumentException.class, () -> client.transact(t -> t.scan(rows, range)));
+            expect(1L, rows.scan(range).count());
+        }
+        thrownBy(IllegalArgumentException.class, () -> tree.offset(-1));
     }
 
     private static void futures(TestCluster cluster, Keyspace<String> rows) {

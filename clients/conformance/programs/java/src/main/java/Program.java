@@ -52,10 +52,11 @@ import java.util.stream.Stream;
 /** The Java program of the conformance suite. clients/conformance/README.md describes its operations. */
 public final class Program {
     private static final class Request {
-        int id, request, size, limit, repeat, replicas, partitions;
+        int id, request, size, limit, repeat, replicas, partitions, offset, holdAt;
         long timeoutMs, ttlMs, stalenessMs, at, ifVersion, delta, busyMs;
         String op, keyspace, name, session, lease, level, token, key, value, prefix, ifValue;
         String tokenFile, caFile, caPem, clusterId, traceparent, owner;
+        String from, after, to, through, delimiter;
         String client = "";
         boolean ifAbsent, ifPresent, atomic, reverse, ordered, weaker, keysOnly;
         boolean tokenCallback, oneConnection, hashed, returnPrevious, sizes, previous, always, caught, pooled;
@@ -102,6 +103,12 @@ public final class Program {
 
     private static Range<ByteString> range(Request r) {
         var range = r.reverse ? Range.prefix(bytes(r.prefix)).reverse() : Range.prefix(bytes(r.prefix));
+        range = r.from != null ? range.startingAt(bytes(r.from)) : range;
+        range = r.after != null ? range.after(bytes(r.after)) : range;
+        range = r.to != null ? range.to(bytes(r.to)) : range;
+        range = r.through != null ? range.through(bytes(r.through)) : range;
+        range = r.delimiter != null ? range.delimiter(bytes(r.delimiter)) : range;
+        range = range.offset(r.offset);
         range = r.keysOnly ? range.keysOnly() : range;
         return r.limit > 0 ? range.limit(r.limit) : range;
     }
@@ -168,12 +175,26 @@ public final class Program {
     }
 
     private static Object scan(Keyspace<ByteString> rows, Request r) {
-        var found = rows.scan(range(r), read(r));
-        return r.sizes
-                ? found.map(row -> List.of(
-                                row.key().toString(ISO_8859_1), row.value().size()))
-                        .toList()
-                : pairs(found.toList());
+        var found = new ArrayList<List<?>>();
+        rows.scan(range(r), read(r)).forEach(row -> {
+            Object value = r.sizes ? row.value().size() : row.value().toString(ISO_8859_1);
+            found.add(List.of(row.key().toString(ISO_8859_1), value));
+            if (found.size() == r.holdAt) {
+                hold(rows, bytes(r.key));
+            }
+        });
+        return found;
+    }
+
+    /** Waits until a row exists, or cannot be read. */
+    private static void hold(Keyspace<ByteString> rows, ByteString key) {
+        try {
+            while (rows.get(key).isEmpty()) {
+                LockSupport.parkNanos(Duration.ofMillis(20).toNanos());
+            }
+        } catch (MeridianException ignored) {
+            // The scan must notice the cause by itself.
+        }
     }
 
     /** The keyspace with the same name at the client {@code owner}, if the request names one. */
@@ -345,7 +366,7 @@ public final class Program {
                 var page = rows.page(range(r), r.size, r.token);
                 yield Map.of("rows", pairs(page.rows()), "token", page.next());
             }
-            case "count" -> rows.count(range(r));
+            case "count" -> rows.count(range(r), read(r));
             case "deleteRange" -> rows.deleteRange(range(r));
             case "createKeyspace" -> client.createKeyspace(r.name, settings(r));
             case "keyspaces" -> client.keyspaces();
