@@ -173,6 +173,47 @@ impl Span {
         !self.intersect(other).is_empty()
     }
 
+    /// The keys that a scan of this span reaches after those of `part`. With `reverse`, these are the lower ones.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn after(&self, part: &Self, reverse: bool) -> Self {
+        match &part.end {
+            _ if reverse => {
+                let end = self.end.as_ref().map_or(&part.start, |end| end.min(&part.start));
+                Self::new(self.start.clone(), Some(end.clone()))
+            }
+            Some(end) => Self::new(end.max(&self.start).clone(), self.end.clone()),
+            None => Self::new(self.start.clone(), Some(self.start.clone())),
+        }
+    }
+
+    /// The keys that a scan of this span has passed when `rest` is left.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn before(&self, rest: &Self, reverse: bool) -> Self {
+        if rest.is_empty() { self.clone() } else { self.after(rest, !reverse) }
+    }
+
+    /// The keys that a scan of this span reaches after `key`, which must lie inside.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn after_key(&self, key: &[u8], reverse: bool) -> Self {
+        match reverse {
+            true => Self::new(self.start.clone(), Some(Bytes::copy_from_slice(key))),
+            false => Self::new(successor(key), self.end.clone()),
+        }
+    }
+
+    /// The keys that a scan of this span passes up to and with `key`, which must lie inside.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn through_key(&self, key: &[u8], reverse: bool) -> Self {
+        match reverse {
+            true => Self::new(Bytes::copy_from_slice(key), self.end.clone()),
+            false => Self::new(self.start.clone(), Some(successor(key))),
+        }
+    }
+
     /// Bounds for `BTreeMap::range`.
     #[must_use]
     pub fn bounds(&self) -> (std::ops::Bound<&[u8]>, std::ops::Bound<&[u8]>) {

@@ -3,6 +3,7 @@
 pub mod codec;
 pub mod error;
 pub mod feature;
+pub mod grouping;
 pub mod invariant;
 pub mod key;
 pub mod plant;

@@ -59,7 +59,7 @@ pub struct PastPage {
 }
 
 /// A key, and the row that it had.
-type Slot<'a> = (&'a [u8], Option<StoredRow<'a>>);
+pub(super) type Slot<'a> = (&'a [u8], Option<StoredRow<'a>>);
 
 impl Store {
     /// The earliest time at which all rows can be read. `None`: no history is kept.
@@ -69,7 +69,7 @@ impl Store {
     }
 
     /// The history, if it has all changes of these keys after `at`.
-    fn history_after(&self, span: &Span, tokens: Option<Tokens>, at: Version) -> Option<&History> {
+    pub(super) fn history_after(&self, span: &Span, tokens: Option<Tokens>, at: Version) -> Option<&History> {
         self.state.table.history().filter(|_| self.horizon(span, tokens).is_some_and(|horizon| horizon <= at))
     }
 
@@ -110,17 +110,10 @@ impl Store {
         if part.span.is_empty() || since == 0 && history.is_some() && changes.is_none() {
             return Ok(PastPage { page: self.scan(spec, take)?, at, listed: Vec::new() });
         }
-        let mut page = Page {
-            count: 0,
-            bytes: 0,
-            examined: 0,
-            covered: part.span.clone(),
-            covered_tokens: part.tokens,
-            more: false,
-        };
+        let mut page = Page::empty(part.span.clone(), part.tokens);
         if spec.count_only
             && since == 0
-            && let Some((count, examined)) = self.count_at(&part, at, history)
+            && let Some((count, examined)) = self.count_at(&part, at)
         {
             page.count = count;
             page.examined = examined;
@@ -142,32 +135,60 @@ impl Store {
         Ok(PastPage { page, at, listed })
     }
 
+    /// As [`Store::scan`], with the current rows or exactly those of the time `at`.
+    ///
+    /// # Errors
+    /// As [`Store::scan`], and if the replica does not remember that time.
+    pub fn scan_exactly(
+        &self,
+        spec: &ScanSpec,
+        at: Option<Version>,
+        take: impl FnMut(ScannedRow<'_>),
+    ) -> Result<Page, NoRows> {
+        let Some(at) = at else { return Ok(self.scan(spec, take)?) };
+        let past = self.scan_at(spec, at, 0, take)?;
+        if past.at == at { Ok(past.page) } else { Err(NoRows::Forgotten) }
+    }
+
     /// Counts the current rows, and takes back the changes after `at`. Returns the count and [`Page::examined`]. `None` if the
     /// rows have to be read, or are fewer than the changes. Pages of one time add up to the same count.
-    fn count_at(&self, part: &Part, at: Version, history: Option<&History>) -> Option<(u64, u64)> {
-        let table = &self.state.table;
+    fn count_at(&self, part: &Part, at: Version) -> Option<(u64, u64)> {
         if part.filter.is_some() {
             return None;
         }
         let now = self.count_rows(&part.span);
-        let mut examined = now / COUNTED_PER_VISIT;
-        let Some(history) = history else {
+        let mut added = 0;
+        let examined = self.rows_added_after(part, at, now, |_, rows| added += rows)?;
+        invariant!(added <= now.cast_signed(), "rows that were added and not removed exist");
+        Some((now.saturating_add_signed(-added), examined + now / COUNTED_PER_VISIT))
+    }
+
+    /// Passes the key of each change after `at` to `add`, with the rows that it added: 1, 0 or -1. Returns how many changes it
+    /// looked at. `None` if the changes are unknown, or if the partition has more than `changes_max`.
+    pub(super) fn rows_added_after<'a>(
+        &'a self,
+        part: &Part,
+        at: Version,
+        changes_max: u64,
+        mut add: impl FnMut(&'a [u8], i64),
+    ) -> Option<u64> {
+        let table = &self.state.table;
+        let Some(history) = self.history_after(&part.span, part.tokens, at) else {
             let is_unchanged = self.last_version() <= at && !table.may_have_lost(&part.span, at, |_| true);
-            return is_unchanged.then_some((now, examined));
+            return is_unchanged.then_some(0);
         };
         let changes = || history.after(&Position::after(at));
-        if changes().nth(now.min(SCAN_EXAMINED_MAX) as usize).is_some() {
+        if changes().nth(changes_max.min(SCAN_EXAMINED_MAX) as usize).is_some() {
             return None;
         }
-        let mut added = 0;
+        let mut examined = 0;
         for (version, key, before) in changes() {
             examined += 1;
             if part.span.contains(key) {
-                added += table.rows_added_by(key, version, before);
+                add(key, table.rows_added_by(key, version, before));
             }
         }
-        invariant!(added <= now.cast_signed(), "rows that were added and not removed exist");
-        Some((now.saturating_add_signed(-added), examined))
+        Some(examined)
     }
 }
 
@@ -213,11 +234,15 @@ impl Filler<'_> {
         mut slots: impl Iterator<Item = Slot<'a>>,
         take: &mut impl FnMut(ScannedRow<'_>),
     ) -> Option<&'a [u8]> {
-        let (mut last, mut group) = (None, Vec::with_capacity(LISTED_TOGETHER));
+        // A short page looks at one key more than it returns, to learn whether rows are left.
+        let wanted = if self.since == 0 { self.spec.rows_max.saturating_add(1) } else { u64::MAX };
+        let together = wanted.min(LISTED_TOGETHER as u64) as usize;
+        let mut group = Vec::with_capacity(together);
+        let mut last = None;
         while self.page.examined < SCAN_EXAMINED_MAX {
             group.clear();
-            group.extend(slots.by_ref().take(LISTED_TOGETHER));
-            let until = group.get(LISTED_TOGETHER - 1).map(|(key, _)| *key);
+            group.extend(slots.by_ref().take(together));
+            let until = group.get(together - 1).map(|(key, _)| *key);
             let is_listed = self.since > 0 && self.lists(last, until);
             for &(key, row) in &group {
                 if let Some(row) = row.filter(|_| self.part.contains(key)) {

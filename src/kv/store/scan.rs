@@ -96,7 +96,7 @@ impl Store {
     pub fn scan(&self, spec: &ScanSpec, mut take: impl FnMut(ScannedRow<'_>)) -> Result<Page, NotOwned> {
         let part = self.state.bounds.part(&spec.span, spec.tokens, spec.reverse)?;
         let covered = if planted(Bug::PageBeyondBounds) { spec.span.clone() } else { part.span.clone() };
-        let mut page = Page { count: 0, bytes: 0, examined: 0, covered, covered_tokens: part.tokens, more: false };
+        let mut page = Page::empty(covered, part.tokens);
         if part.span.is_empty() {
             return Ok(page);
         }
@@ -119,6 +119,15 @@ impl Store {
         Ok(page)
     }
 
+    /// Number of this partition's rows in a span, or `most` if there are more. Takes no longer for a large span.
+    #[must_use]
+    pub fn count_up_to(&self, span: &Span, most: u64) -> u64 {
+        if span.is_empty() {
+            return 0;
+        }
+        if self.state.table.key_at(span, most, false).is_some() { most } else { self.count_rows(span) }
+    }
+
     /// Number of rows in a span, which must not be empty.
     pub(super) fn count_rows(&self, span: &Span) -> u64 {
         let has_all = match self.layout() {
@@ -130,6 +139,10 @@ impl Store {
 }
 
 impl Page {
+    pub(super) const fn empty(covered: Span, covered_tokens: Option<Tokens>) -> Self {
+        Self { count: 0, bytes: 0, examined: 0, covered, covered_tokens, more: false }
+    }
+
     /// Counts a row with this many bytes. False if the page is full.
     #[inline]
     pub(super) fn add(&mut self, spec: &ScanSpec, row_bytes: usize) -> bool {

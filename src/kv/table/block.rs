@@ -102,7 +102,7 @@ impl Block {
     /// The gap before the first row whose key is at least `key`, in the leaf that covers `key`.
     pub(super) fn gap_before(&self, key: &[u8]) -> Gap {
         let leaf = self.bounds.floor(key);
-        Gap { leaf, at: self.leaves[leaf].rank(key, &self.buffers) }
+        Gap { leaf, at: self.leaves[leaf].seek(key, &self.buffers) }
     }
 
     /// The gap behind the last row.
@@ -117,6 +117,17 @@ impl Block {
             return self.sums.rows;
         }
         (self.leaves[from.leaf..to.leaf].iter().map(Leaf::len).sum::<usize>() + to.at - from.at) as u64
+    }
+
+    /// The key of the row that has `position` rows before it.
+    pub(super) fn key_at(&self, mut position: usize) -> Option<&[u8]> {
+        for leaf in &self.leaves {
+            if position < leaf.len() {
+                return Some(self.buffers.key(leaf.places()[position]));
+            }
+            position -= leaf.len();
+        }
+        None
     }
 
     /// The rows between two gaps, leaf by leaf. `with_values`: the caller will read the values, and not only the keys.

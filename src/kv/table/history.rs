@@ -24,7 +24,8 @@ use meridian_base::{
     invariant,
     key::{Layout, Span, Version, position, successor},
 };
-use std::collections::{BTreeMap, BTreeSet};
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 use std::ops::Bound::{Excluded, Included, Unbounded};
 use std::sync::Arc;
 
@@ -33,6 +34,11 @@ const ENTRY_BYTES: u64 = 128;
 
 /// Most positions from which on the horizon is another one. Beyond this, all get the highest.
 const HORIZONS_MAX: usize = 64;
+
+/// Passing this many changes in the index by version takes about as long as finding one key in the other index.
+const CHANGES_PER_KEY: usize = if cfg!(test) { 2 } else { 16 };
+/// Most changes whose keys a read puts in order. Writers wait meanwhile.
+const SORTED_CHANGES_MAX: usize = 65_536;
 
 /// A key, shared by the two indexes.
 type Key = Arc<[u8]>;
@@ -254,14 +260,53 @@ impl History {
         self.changes.get(&(*next, from.0)).map(Option::as_ref)
     }
 
-    /// The keys of a span that have changes here, in order, each with what [`Self::row_after`] says for the time `at`. A key
-    /// takes the same time however often it has changed.
+    /// The keys of a span that have changed after `at`, in order, each with what [`Self::row_after`] says for that time.
+    ///
+    /// The index by key also has keys whose changes are all older, and the index by version is not in key order. This walks the
+    /// first, until its needless keys have cost as much as the second would. It returns those keys too, so that the caller
+    /// can bound its work.
     pub(crate) fn keys_at<'a>(
         &'a self,
-        span: &'a Span,
+        span: &Span,
         at: Version,
         reverse: bool,
-    ) -> impl Iterator<Item = (&'a [u8], Option<Option<StoredRow<'a>>>)> {
+    ) -> impl Iterator<Item = (&'a [u8], Option<Option<StoredRow<'a>>>)> + use<'a> {
+        let span = span.clone();
+        let mut all_keys = self.keys(span.clone(), reverse);
+        let mut later_keys = None;
+        let mut newest_first = self.changes.keys().rev();
+        let mut passed = 0;
+        std::iter::from_fn(move || {
+            let key = later_keys.as_mut().map_or_else(|| all_keys.next(), Iterator::next)?;
+            let row = self.before_next(Arc::clone(key), at);
+            if row.is_none() && passed < SORTED_CHANGES_MAX {
+                passed += CHANGES_PER_KEY;
+                if newest_first.nth(CHANGES_PER_KEY - 1).is_none_or(|(version, _)| *version <= at) {
+                    later_keys = Some(self.keys_changed_after(at, &span.after_key(key, reverse), reverse));
+                }
+            }
+            Some((&**key, row.map(|row| row.map(PackedRow::stored))))
+        })
+    }
+
+    /// The keys of a span that have changed after `at`, in order. A heap sorts only as many as the caller takes.
+    fn keys_changed_after<'a>(
+        &'a self,
+        at: Version,
+        span: &Span,
+        reverse: bool,
+    ) -> impl Iterator<Item = &'a Key> + use<'a> {
+        let later = self.changes.keys().rev().take_while(|(version, _)| *version > at);
+        let keys = later.map(|(_, key)| key).filter(|key| span.contains(key));
+        // The first part orders a descending scan, and the second an ascending one.
+        let mut heap: BinaryHeap<_> = keys.map(|key| (reverse.then_some(key), Reverse(key))).collect();
+        let mut last = None;
+        let sorted = std::iter::from_fn(move || heap.pop()).map(|(_, Reverse(key))| key);
+        sorted.filter(move |key| last.replace(*key) != Some(*key))
+    }
+
+    /// The keys of a span that have changes here, in order. A key takes the same time however often it has changed.
+    fn keys(&self, span: Span, reverse: bool) -> impl Iterator<Item = &Key> {
         let mut edge = match reverse {
             true => span.end.as_deref().map_or(Unbounded, |end| Excluded((Key::from(end), 0))),
             false => Included((Key::from(&*span.start), 0)),
@@ -273,7 +318,7 @@ impl History {
             };
             let (key, _) = next.filter(|(key, _)| span.contains(key))?;
             edge = Excluded((Arc::clone(key), if reverse { 0 } else { Version::MAX }));
-            Some((&**key, self.before_next(Arc::clone(key), at).map(|row| row.map(PackedRow::stored))))
+            Some(key)
         })
     }
 

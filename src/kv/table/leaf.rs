@@ -17,6 +17,9 @@ pub(super) const LEAF_ROWS: usize = if cfg!(test) { 8 } else { 128 };
 /// How many rows ahead of its position a scan prefetches.
 const ROWS_AHEAD: usize = 8;
 
+/// [`Leaf::seek`] first finds the run of this many rows in which a key lies.
+const SEEK_RUN_ROWS: usize = if cfg!(test) { 3 } else { 12 };
+
 /// A key to look for, with its checksum.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Probe<'a> {
@@ -89,6 +92,17 @@ impl Leaf {
     /// The number of rows with smaller keys.
     pub(super) fn rank(&self, key: &[u8], buffers: &Buffers) -> usize {
         self.places().partition_point(|place| buffers.key(*place) < key)
+    }
+
+    /// As [`Self::rank`], for rows that are in no cache. It loads the last key of each run in parallel, and then the keys of one
+    /// run. So it waits for memory twice, and a binary search seven times.
+    pub(super) fn seek(&self, key: &[u8], buffers: &Buffers) -> usize {
+        let (runs, rest) = self.places().as_chunks::<SEEK_RUN_ROWS>();
+        runs.iter().for_each(|[.., last]| buffers.prefetch(*last, 1));
+        let passed = runs.partition_point(|[.., last]| buffers.key(*last) < key);
+        let run = runs.get(passed).map_or(rest, |[others @ .., _]| others);
+        run.iter().for_each(|place| buffers.prefetch(*place, 1));
+        passed * SEEK_RUN_ROWS + run.partition_point(|place| buffers.key(*place) < key)
     }
 
     /// The keys of the rows with a TTL, each with its end. Reads no small row that has no expiry.

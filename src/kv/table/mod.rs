@@ -166,6 +166,11 @@ impl Table {
         self.rows.count(keys_of(span))
     }
 
+    /// The key of the row that a scan of a span reaches after `offset` others. Reads none of those.
+    pub(super) fn key_at(&self, span: &Span, offset: u64, reverse: bool) -> Option<&[u8]> {
+        self.rows.key_at(keys_of(span), offset, reverse)
+    }
+
     /// The keys of at most about a hundredth of the rows, in order, each with the estimated bytes of the rows from there to the
     /// next one. The tokens of a hashed table are spread at random, so it needs more of them.
     pub(super) fn sample(&self, layout: Layout) -> Vec<(&[u8], u64)> {

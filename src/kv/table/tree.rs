@@ -391,13 +391,10 @@ impl Tree {
         (keys, next)
     }
 
-    /// The blocks that cover these keys, each with the gaps between which the keys lie. `gap` finds that of a key.
+    /// The blocks that cover these keys, the gap of the first one at which they begin, and that of the last one at which they
+    /// end. `gap` finds that of a key.
     #[inline]
-    fn stretches(
-        &self,
-        (start, end): Keys<'_>,
-        gap: fn(&Block, &[u8]) -> Gap,
-    ) -> impl DoubleEndedIterator<Item = (&Block, Gap, Gap)> + Clone + use<'_> {
+    fn covering(&self, (start, end): Keys<'_>, gap: fn(&Block, &[u8]) -> Gap) -> (&[Block], Gap, Gap) {
         let end = end.map(|end| end.max(start));
         let first = self.bounds.floor(start);
         let after = end.map_or(usize::MAX, |end| self.bounds.floor(end) + 1);
@@ -405,6 +402,17 @@ impl Tree {
         let from = blocks.first().map_or_else(Gap::default, |block| gap(block, start));
         let to =
             blocks.last().map_or_else(Gap::default, |block| end.map_or_else(|| block.end(), |end| gap(block, end)));
+        (blocks, from, to)
+    }
+
+    /// The same blocks, each with the gaps between which the keys lie.
+    #[inline]
+    fn stretches(
+        &self,
+        keys: Keys<'_>,
+        gap: fn(&Block, &[u8]) -> Gap,
+    ) -> impl DoubleEndedIterator<Item = (&Block, Gap, Gap)> + Clone + use<'_> {
+        let (blocks, from, to) = self.covering(keys, gap);
         blocks.iter().enumerate().map(move |(at, block)| {
             (block, if at == 0 { from } else { Gap::default() }, if at + 1 == blocks.len() { to } else { block.end() })
         })
@@ -424,7 +432,28 @@ impl Tree {
 
     /// Number of rows with these keys. Reads only a few rows at the two ends.
     pub(super) fn count(&self, keys: Keys<'_>) -> u64 {
-        self.stretches(keys, Block::gap_before).map(|(block, from, to)| block.count(from, to)).sum()
+        let (blocks, from, to) = self.covering(keys, Block::gap_before);
+        match blocks {
+            [] => 0,
+            [only] => only.count(from, to),
+            [first, inner @ .., last] => {
+                let ends = first.count(from, first.end()) + last.count(Gap::default(), to);
+                ends + inner.iter().map(|block| block.sums.rows).sum::<u64>()
+            }
+        }
+    }
+
+    /// The key of the row that a scan of these keys reaches after `offset` others. Reads none of those.
+    pub(super) fn key_at(&self, keys: Keys<'_>, offset: u64, reverse: bool) -> Option<&[u8]> {
+        let (blocks, from, to) = self.covering(keys, Block::gap_before);
+        if reverse {
+            let last = blocks.last()?;
+            let (block, behind) = block_at(blocks.iter().rev(), offset.checked_add(last.count(to, last.end()))?)?;
+            return block.key_at((block.sums.rows - 1 - behind) as usize).filter(|key| *key >= keys.0);
+        }
+        let position = offset.checked_add(blocks.first()?.count(Gap::default(), from))?;
+        let (block, before) = block_at(blocks.iter(), position)?;
+        block.key_at(before as usize).filter(|key| keys.1.is_none_or(|end| *key < end))
     }
 
     /// The latest removal of a row with these keys, or near them: leaves are looked at as a whole.
@@ -450,6 +479,17 @@ impl Tree {
         }
         sample
     }
+}
+
+/// The block that has the row at this position, and the position in that block.
+fn block_at<'a>(blocks: impl Iterator<Item = &'a Block>, mut position: u64) -> Option<(&'a Block, u64)> {
+    for block in blocks {
+        if position < block.sums.rows {
+            return Some((block, position));
+        }
+        position -= block.sums.rows;
+    }
+    None
 }
 
 #[cfg(test)]

@@ -1,7 +1,10 @@
 //! Reads at a time and differences, compared with copies of all rows that were made at those times.
 
 use super::*;
-use meridian_base::key::{Version, token};
+use meridian_base::{
+    grouping::Grouping,
+    key::{Version, token},
+};
 use std::collections::BTreeMap;
 
 type Rows = BTreeMap<Bytes, Row>;
@@ -127,4 +130,85 @@ fn closing_a_time_raises_later_versions_and_ends_no_row() {
     assert_eq!(log.value("code"), Some("1".into()));
     let command = Command { stamp: 0, writes: vec![Write { session: None, op: Op::Close { until: 0x0102 } }] };
     assert!(command.encode().ends_with(&[8, 2, 1, 0, 0, 0, 0, 0, 0]));
+}
+
+/// The keys and versions of all pages with an offset or with groups, read as a router does.
+fn select(
+    store: &Store,
+    spec: &ScanSpec,
+    at: Option<Version>,
+    mut offset: u64,
+    grouping: Option<&Grouping>,
+) -> Result<(Vec<(Bytes, Version)>, u64), NoRows> {
+    let mut spec = spec.clone();
+    let mut rows = Vec::new();
+    while !spec.span.is_empty() {
+        let take =
+            |found: ScannedRow<'_>| rows.push((Bytes::copy_from_slice(found.parts().0), found.parts().1.version));
+        let (page, skipped) = match grouping {
+            Some(grouping) => (store.scan_groups(&spec, grouping, at, take)?, 0),
+            None => store.scan_from(&spec, offset, at, take)?,
+        };
+        assert!(!page.covered.is_empty() && spec.span.before(&page.covered, spec.reverse).is_empty(), "{page:?}");
+        offset -= skipped;
+        spec.span = spec.span.after(&page.covered, spec.reverse);
+    }
+    Ok((rows, offset))
+}
+
+proptest! {
+    #[test]
+    fn offsets_and_groups_select_the_rows_of_their_time_or_say_that_it_is_forgotten(
+        (layout, _) in any_partition(),
+        keys in prop::collection::vec(any_key(), 0..40),
+        ops in prop::collection::vec(any_op(), 1..20),
+        (hold_at, span, tokens) in (0..50_usize, prop_oneof![Just(Span::all()), any_span()], any_tokens()),
+        (rows_max, reverse, delimiter) in (1..6_u64, any::<bool>(), prop::sample::select(vec![0, b'a', 0xFF])),
+    ) {
+        let mut log = Log::new(layout, Span::all());
+        let spec = ScanSpec { rows_max, reverse, tokens, ..everything(span) };
+        let has_token = |key: &Bytes| layout == Layout::Ordered || tokens.is_none_or(|asked| asked.contains(token(key)));
+        let ops = keys.into_iter().map(|key| Op::Single(put(key, "1"))).chain(ops).collect();
+        let states = states(&mut log, ops, hold_at);
+        for (index, (at, rows)) in states.iter().enumerate() {
+            let at = (index + 1 < states.len()).then_some(*at);
+            let check = |offset, grouping, want| match select(&log.store, &spec, at, offset, grouping) {
+                Ok(got) => assert_eq!(got, want, "offset {offset} in state {index}"),
+                Err(none) => assert!(none == NoRows::Forgotten && at.is_some() && index < hold_at),
+            };
+            let mut want: Vec<_> = rows.iter().map(|(key, row)| (key.clone(), row.version)).collect();
+            want.retain(|(key, _)| spec.span.contains(key) && has_token(key));
+            if reverse {
+                want.reverse();
+            }
+            for offset in (1..want.len() + 2).chain([usize::MAX]) {
+                let skipped = offset.min(want.len());
+                check(offset as u64, None, (want[skipped..].to_vec(), (offset - skipped) as u64));
+            }
+            want.dedup_by_key(|(key, _)| key.split_inclusive(|byte| *byte == delimiter).next().map(<[u8]>::to_vec));
+            let grouping = Grouping::new(b"", &vec![delimiter].into());
+            check(0, grouping.as_ref(), (want, 0));
+        }
+    }
+}
+
+#[test]
+fn a_page_looks_at_no_skipped_rows_and_at_few_keys_that_were_deleted_before_its_time() {
+    let mut log = Log::all();
+    let key = |n: usize| format!("{}/{:02}", n / 100, n % 100);
+    log.command((0..1_000).map(|n| Write { session: None, op: Op::Single(put(key(n), "v")) }).collect());
+    log.op(Op::Hold { id: 1, hold: Hold { window_ms: 60_000 } }).unwrap();
+    log.command((0..200).chain(800..1_000).map(|n| Write { session: None, op: Op::Single(delete(key(n))) }).collect());
+    let then = log.store.last_version();
+    for change in [delete("2/00"), put("4/new", "v"), delete("7/99")] {
+        log.single(change);
+    }
+    let grouping = Grouping::new(b"", &"/".into()).unwrap();
+    for (at, reverse) in [(None, false), (None, true), (Some(then), false), (Some(then), true)] {
+        let spec = ScanSpec { rows_max: 5, reverse, ..everything(Span::all()) };
+        let [near, far] = [0, 500].map(|offset| log.store.scan_from(&spec, offset, at, |_| {}).unwrap().0);
+        for page in [near, far, log.store.scan_groups(&spec, &grouping, at, |_| {}).unwrap()] {
+            assert!(page.count == 5 && page.examined <= 10, "{page:?}");
+        }
+    }
 }

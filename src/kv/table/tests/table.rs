@@ -122,6 +122,11 @@ impl Pair {
         let mut rows = self.rows_in(&span);
         assert_eq!(self.table.count(&span), rows.len() as u64);
         assert_eq!(content(self.table.scan(&span, true)), rows);
+        for offset in [0, rows.len() / 3, rows.len().saturating_sub(1), rows.len(), usize::MAX] {
+            let keys = || self.table.range(&span).map(StoredRow::key);
+            assert_eq!(self.table.key_at(&span, offset as u64, false), keys().nth(offset));
+            assert_eq!(self.table.key_at(&span, offset as u64, true), keys().nth_back(offset));
+        }
         rows.reverse();
         assert_eq!(content(self.table.range(&span).rev()), rows);
         if let Some(last) = self.removed.range::<[u8], _>(span.bounds()).map(|(_, version)| *version).max() {
