@@ -8,8 +8,15 @@ use meridian_base::key::{KeyspaceId, Span};
 /// again must give a token for the same position.
 pub fn page(data: &[u8]) {
     let whole = Span::new(Bytes::new(), None);
-    let query =
-        Query { keyspace: KeyspaceId(1), whole: &whole, reverse: false, limit: Some(9), keys_only: false, time: 0 };
+    let query = Query {
+        keyspace: KeyspaceId(1),
+        whole: &whole,
+        reverse: false,
+        limit: Some(9),
+        keys_only: false,
+        time: 0,
+        groups: None,
+    };
     let start = Position { rest: whole.clone(), limit: None };
     let head = page_token::encode(&query, &start);
     let (version, hash) = (head[0], &head[2..10]);

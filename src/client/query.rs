@@ -10,7 +10,8 @@ use super::{
 use bytes::Bytes;
 use meridian_base::{
     error::{Error, Reason},
-    key::{KeyKind, KeyspaceId, PartitionId, Span, Tokens, integer_key, integer_of_key, printable, successor},
+    feature::{ClusterLevel, Level},
+    key::{KeyKind, KeyspaceId, Layout, PartitionId, Span, Tokens, integer_key, integer_of_key, printable, successor},
 };
 use meridian_placement::Map;
 use meridian_proto::{
@@ -44,6 +45,10 @@ pub const PAGE_ROWS_MAX: u32 = 10_000;
 pub const PAGE_ROWS_DEFAULT: u32 = 1_000;
 /// Most bytes of keys and values in one page.
 pub const PAGE_BYTES_MAX: usize = 1 << 20;
+/// Highest offset of a scan in a hashed keyspace, where the keys before it have to be read.
+pub const HASHED_OFFSET_MAX: u64 = 10_000;
+/// Most bytes of the delimiter of a scan.
+const DELIMITER_BYTES_MAX: usize = 256;
 /// Most bytes of an answer if the request does not say. By default, gRPC clients refuse messages of more than 4 MiB.
 /// The answer has one kilobyte less, because a pipeline adds a few bytes to it.
 pub const ANSWER_BYTES_MAX: u64 = (4 << 20) - 1024;
@@ -79,21 +84,22 @@ fn shown(kind: KeyKind, key: &[u8]) -> String {
     }
 }
 
-/// The keys that a request asks for: a range, or all keys with a prefix.
+/// The keys that a request asks for: those in the range that have the prefix.
 ///
 /// # Errors
-/// `RANGE_INVERTED`; `KEY_OUT_OF_DOMAIN` for a bound that an integer keyspace cannot have; `INVALID_FIELD` for a range
-/// and a prefix together.
+/// `RANGE_INVERTED`; `KEY_OUT_OF_DOMAIN` for a bound that an integer keyspace cannot have; `INVALID_FIELD` for a prefix of
+/// integer keys.
 pub fn span_of_query(kind: KeyKind, range: Option<&v1::KeyRange>, prefix: &Bytes) -> Result<Span, Error> {
-    if !prefix.is_empty() {
-        if range.is_some_and(|range| range.lower.is_some() || range.upper.is_some()) {
-            return Err(Error::field("prefix", "give either a range or a prefix, not both"));
-        }
-        if kind != KeyKind::Bytes {
-            return Err(Error::field("prefix", "integer keys have no prefix; give a range"));
-        }
-        return Ok(Span::prefix(prefix));
+    if prefix.is_empty() {
+        return span_of_bounds(kind, range);
     }
+    if kind != KeyKind::Bytes {
+        return Err(Error::field("prefix", "integer keys have no prefix; give a range"));
+    }
+    Ok(span_of_bounds(kind, range)?.intersect(&Span::prefix(prefix)))
+}
+
+fn span_of_bounds(kind: KeyKind, range: Option<&v1::KeyRange>) -> Result<Span, Error> {
     let Some(range) = range else { return Ok(Span::all()) };
     check_order(kind, range)?;
     match kind {
@@ -384,7 +390,68 @@ pub fn check_scan(scan: &v1::ScanRequest) -> Result<(), Error> {
             format!("{} rows in a page, the limit is {PAGE_ROWS_MAX}", scan.page_rows),
         ));
     }
+    check_offset_and_delimiter(scan)?;
     ReadLevel::of(scan.options.as_ref()).map(|_| ())
+}
+
+fn check_offset_and_delimiter(scan: &v1::ScanRequest) -> Result<(), Error> {
+    let field = match (scan.offset, scan.delimiter.len()) {
+        (0, 0) => return Ok(()),
+        (_, 0) => "offset",
+        (0, ..=DELIMITER_BYTES_MAX) => "delimiter",
+        (0, bytes) => {
+            return Err(Error::field("delimiter", format!("has {bytes} bytes, the limit is {DELIMITER_BYTES_MAX}")));
+        }
+        _ => return Err(Error::field("offset", "give either an offset or a delimiter, not both")),
+    };
+    if scan.with_checks {
+        return Err(Error::field(field, "excludes `with_checks`: a transaction cannot check rows that were skipped"));
+    }
+    if scan.since.is_some() {
+        return Err(Error::field(field, "excludes `since`: a difference needs all rows"));
+    }
+    if scan.offset > 0 && scan.on_partition_failure() == v1::OnPartitionFailure::Skip {
+        return Err(Error::field(field, "a position is unknown if unavailable partitions are skipped"));
+    }
+    Ok(())
+}
+
+/// Checks that a keyspace of this kind and layout allows the offset and the delimiter of a scan.
+pub(crate) fn check_scan_in(kind: KeyKind, layout: Layout, scan: &v1::ScanRequest) -> Result<(), Error> {
+    if kind != KeyKind::Bytes && !scan.delimiter.is_empty() {
+        return Err(Error::field("delimiter", "integer keys have no delimiter"));
+    }
+    if layout == Layout::Hashed && scan.offset > HASHED_OFFSET_MAX {
+        let message = format!(
+            "a hashed keyspace skips at most {HASHED_OFFSET_MAX} rows; continue from a key or a page token, or use an ordered \
+             keyspace"
+        );
+        return Err(Error::field("offset", message).with("limit", HASHED_OFFSET_MAX));
+    }
+    Ok(())
+}
+
+/// Checks that no node of a cluster at this level would ignore a field of the scan.
+///
+/// # Errors
+/// `VERSION_MISMATCH`.
+#[doc(hidden)]
+pub fn check_scan_level(scan: &v1::ScanRequest, level: Level) -> Result<(), Error> {
+    if level >= Level::SIXTH || scan.offset == 0 && scan.delimiter.is_empty() {
+        return Ok(());
+    }
+    let cluster = ClusterLevel::default();
+    cluster.raise(level);
+    let what = if scan.offset > 0 { "a scan with an offset" } else { "a scan with a delimiter" };
+    cluster.require(Level::SIXTH, what).map_err(|error| Error { outcome: None, ..error })
+}
+
+/// Most rows in a page of this scan.
+#[doc(hidden)]
+#[inline]
+pub fn page_rows(scan: &v1::ScanRequest) -> usize {
+    let rows = if scan.page_rows == 0 { PAGE_ROWS_DEFAULT } else { scan.page_rows };
+    scan.limit.unwrap_or(u64::MAX).min(rows.into()) as usize
 }
 
 /// Checks a single write, except for its key.

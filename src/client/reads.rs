@@ -337,7 +337,7 @@ impl<K: KeyType> Scan<K> {
     /// ```
     ///
     /// # Errors
-    /// If the scan has a limit or is invalid, or if `parts` is 0.
+    /// If the scan has a limit, an offset or a delimiter, if it is invalid, or if `parts` is 0.
     pub async fn split(self, parts: usize) -> Result<Vec<Self>, Error> {
         let Self { keyspace, request, read, deadline } = &self;
         let part = |page_token| {

@@ -2,7 +2,7 @@
 //!
 //! Pure. A token holds the keys that are left and the number of rows that are still wanted. It names no partition, node
 //! or leader, so it stays valid when partitions split, merge or move. It belongs to one query: the same range, order,
-//! limit and choice of values.
+//! limit, groups and choice of values. The offset is no part of the query.
 //!
 //! Layout of version 1, with big-endian numbers:
 //!
@@ -41,6 +41,8 @@ pub(crate) struct Query<'a> {
     pub(crate) keys_only: bool,
     /// The time of the rows, or the beginning of a difference; else 0.
     pub(crate) time: u64,
+    /// With a delimiter: the length of the prefix, and the delimiter.
+    pub(crate) groups: Option<(usize, &'a [u8])>,
 }
 
 impl Query<'_> {
@@ -57,6 +59,11 @@ impl Query<'_> {
         }
         if self.time != 0 {
             hash.update(self.time.to_be_bytes());
+        }
+        if let Some((prefix_len, delimiter)) = self.groups {
+            hash.update(delimiter);
+            hash.update((delimiter.len() as u64).to_be_bytes());
+            hash.update((prefix_len as u64).to_be_bytes());
         }
         first_u64(&hash.finalize())
     }
@@ -175,7 +182,15 @@ mod tests {
     use proptest::prelude::*;
 
     fn query(whole: &Span) -> Query<'_> {
-        Query { keyspace: KeyspaceId(3), whole, reverse: false, limit: Some(9), keys_only: false, time: 0 }
+        Query {
+            keyspace: KeyspaceId(3),
+            whole,
+            reverse: false,
+            limit: Some(9),
+            keys_only: false,
+            time: 0,
+            groups: None,
+        }
     }
 
     proptest! {
@@ -209,6 +224,7 @@ mod tests {
             Query { limit: None, ..query(&all) },
             Query { limit: Some(8), ..query(&all) },
             Query { keyspace: KeyspaceId(4), ..query(&all) },
+            Query { groups: Some((0, b"/")), ..query(&all) },
             query(&part),
         ];
         for other in others {

@@ -16,6 +16,8 @@
 //! cell is split where the map says that a partition ends. What counts is what the answer says it *covered*. If that is
 //! less than was asked for, the rest stays a cell and is asked for again.
 //!
+//! With a delimiter, several cells can have rows of one group. When the first of these is returned, all cells drop the group.
+//!
 //! Invariants:
 //! * the cells and the rows returned so far cover the range without gap or overlap;
 //! * a row is returned only when no cell can still bring one that comes before it.
@@ -23,6 +25,7 @@
 use bytes::Bytes;
 use meridian_base::{
     error::{Error, Reason},
+    grouping::Grouping,
     key::{Layout, Span, Tokens, successor},
     plant::{Bug, planted},
 };
@@ -79,6 +82,18 @@ struct Cell {
 }
 
 impl Cell {
+    /// Drops the rows and keys that come before `rest`, and returns whether there were any. The keys of a question stay until
+    /// its answer has been checked.
+    fn narrow_to(&mut self, rest: &Span) -> bool {
+        let passed = self.rows.iter().take_while(|row| !rest.contains(&row.key)).count();
+        self.rows.drain(..passed);
+        let has_passed_keys = !self.asked && !rest.contains_span(&self.span);
+        if has_passed_keys {
+            self.span = self.span.intersect(rest);
+        }
+        passed > 0 || has_passed_keys
+    }
+
     fn is_done(&self) -> bool {
         self.span.is_empty() && self.rows.is_empty() && !self.asked
     }
@@ -89,7 +104,9 @@ impl Cell {
 pub(crate) struct RangeProgress {
     layout: Layout,
     reverse: bool,
+    /// All keys, except for the groups that were returned and the keys before them.
     whole: Span,
+    grouping: Option<Grouping>,
     /// Rows that may still be returned.
     limit: Option<u64>,
     /// In scan order in an ordered keyspace, by tokens in a hashed one.
@@ -102,9 +119,14 @@ impl RangeProgress {
     /// Starts with all of `whole`. At most `limit` rows will be returned.
     pub(crate) fn new(layout: Layout, whole: Span, reverse: bool, limit: Option<u64>) -> Self {
         let first = Cell { id: 0, span: whole.clone(), tokens: Tokens::ALL, rows: VecDeque::new(), asked: false };
-        let mut progress = Self { layout, reverse, whole, limit, cells: vec![first], ids: 1 };
+        let mut progress = Self { layout, reverse, whole, grouping: None, limit, cells: vec![first], ids: 1 };
         progress.drop_done();
         progress
+    }
+
+    /// Returns only the first row of each group.
+    pub(crate) fn grouped(self, grouping: Option<Grouping>) -> Self {
+        Self { grouping, ..self }
     }
 
     /// Whether all rows were returned.
@@ -186,6 +208,7 @@ impl RangeProgress {
         for cell in &mut self.cells {
             cell.asked = false;
         }
+        self.drop_done();
     }
 
     /// Moves the next rows into `page`. Stops when the page has `rows_max` rows or `bytes_max` bytes (but takes one row
@@ -195,6 +218,10 @@ impl RangeProgress {
         let mut heads: BinaryHeap<Head> = (0..self.cells.len()).filter_map(|index| self.head(index)).collect();
         let mut full = false;
         while let Some(head) = heads.pop() {
+            if self.grouping.is_some() && self.cells[head.index].narrow_to(&self.whole) {
+                heads.extend(self.head(head.index));
+                continue;
+            }
             full = page.rows.len() >= rows_max || page.bytes >= bytes_max;
             if !head.row && !full && planted(Bug::ScanOutOfOrder) {
                 continue;
@@ -221,10 +248,20 @@ impl RangeProgress {
             } else {
                 page.rows.extend(rows.drain(..count));
             }
+            self.pass_last_group(page);
             heads.extend(self.head(head.index));
         }
         self.drop_done();
         full || page.rows.len() >= rows_max || page.bytes >= bytes_max
+    }
+
+    /// Continues behind the group of the last row. No cell has a row of an earlier group: that row would have come first.
+    fn pass_last_group(&mut self, page: &PageRows) {
+        if let Some((grouping, row)) = self.grouping.as_ref().zip(page.rows.last())
+            && let Some(rest) = grouping.after_group(&row.key, &self.whole, self.reverse)
+        {
+            self.whole = rest;
+        }
     }
 
     /// The keys that were not returned yet, for a page token; `None` at the end.
@@ -255,7 +292,7 @@ impl RangeProgress {
         match self.layout {
             Layout::Ordered => {
                 let inside = span.intersect(partition);
-                let outside = self.keys_after(&span, &inside);
+                let outside = span.after(&inside, self.reverse);
                 if inside.is_empty() {
                     return;
                 }
@@ -275,21 +312,6 @@ impl RangeProgress {
         }
     }
 
-    /// The keys of `span` that come after `covered` in scan order.
-    fn keys_after(&self, span: &Span, covered: &Span) -> Span {
-        if self.reverse {
-            let end = match &span.end {
-                Some(end) if *end < covered.start => end.clone(),
-                _ => covered.start.clone(),
-            };
-            return Span::new(span.start.clone(), Some(end));
-        }
-        match &covered.end {
-            Some(end) => Span::new(end.max(&span.start).clone(), span.end.clone()),
-            None => Span::new(span.start.clone(), Some(span.start.clone())),
-        }
-    }
-
     /// Limits a cell to the tokens that an answer covers; the others become new cells. Returns the keys that are left
     /// in the cell.
     fn take_covered(&mut self, index: usize, covered: &Coverage) -> Span {
@@ -303,7 +325,7 @@ impl RangeProgress {
         if tokens.first < both.first {
             self.insert(index + 1, span.clone(), Tokens { first: tokens.first, last: both.first - 1 });
         }
-        self.keys_after(&span, &covered.span)
+        span.after(&covered.span, self.reverse)
     }
 
     fn insert(&mut self, at: usize, span: Span, tokens: Tokens) {
@@ -363,6 +385,11 @@ impl RangeProgress {
     }
 
     fn drop_done(&mut self) {
+        if self.grouping.is_some() {
+            for cell in &mut self.cells {
+                cell.narrow_to(&self.whole);
+            }
+        }
         self.cells.retain(|cell| !cell.is_done());
     }
 }

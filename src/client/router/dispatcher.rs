@@ -253,7 +253,7 @@ impl<C: Caller> Dispatcher<C> {
     /// Chooses the node for the first attempt; `None` if the map must be refreshed before, or if no time is left.
     fn choose_first(&self, request: &PartitionRequest<'_>) -> Option<FirstAttempt> {
         let map = self.replicas.routing().look();
-        let is_new_enough = map_version::needed_by(request.op).is_ok_and(|needed| map.version() >= needed);
+        let is_new_enough = map_version::needed_by(request.op.options()).is_ok_and(|needed| map.version() >= needed);
         let partition = (request.locate)(&map, request.op).ok()?.filter(|_| is_new_enough);
         self.first_attempt(&map, partition.and_then(|id| map.partition(id))?, request.timing(), Instant::now())
     }
@@ -299,7 +299,7 @@ impl<C: Caller> Dispatcher<C> {
             open.add(first.to, awaited);
             (first.to, first.end_of_turn)
         } else {
-            Box::pin(self.wait_for_needed_map(request)).await?;
+            Box::pin(self.wait_for_needed_map(request.op.options(), request.deadline)).await?;
             Box::pin(self.next_turn(request, &mut attempts, &mut open)).await?
         };
         match self.take_turns(request, &mut attempts, &mut open, turn).await {
@@ -462,8 +462,12 @@ impl<C: Caller> Dispatcher<C> {
     }
 
     /// Waits until the map is as new as the session of a read needs it.
-    async fn wait_for_needed_map(&self, request: &PartitionRequest<'_>) -> Result<(), Error> {
-        let needed = map_version::needed_by(request.op)?;
+    pub(super) async fn wait_for_needed_map(
+        &self,
+        options: Option<&v1::ReadOptions>,
+        deadline: Instant,
+    ) -> Result<(), Error> {
+        let needed = map_version::needed_by(options)?;
         if needed == 0 {
             return Ok(());
         }
@@ -472,14 +476,14 @@ impl<C: Caller> Dispatcher<C> {
             if version >= needed {
                 return Ok(());
             }
-            if Instant::now() >= request.deadline {
+            if Instant::now() >= deadline {
                 let message = format!(
                     "the session has seen version {needed} of the map, and only {version} has come here; try again, or ask \
                      another node"
                 );
                 return Err(Error::new(Reason::TooStale, message).with("wanted", needed));
             }
-            self.replicas.refresh_map(version, request.deadline).await;
+            self.replicas.refresh_map(version, deadline).await;
         }
     }
 

@@ -91,6 +91,8 @@ pub(super) struct ClusterState {
     pub(super) silent: BTreeSet<u64>,
     /// Rows that the replica on a node does not have yet.
     pub(super) missing: BTreeSet<(u64, Bytes)>,
+    /// Whether each replica of an ordered partition answers for any range.
+    pub(super) has_missed_splits: bool,
     /// Faults for the next requests to partitions, one for each request.
     pub(super) faults: Vec<Fault>,
     /// Most rows in an answer.
@@ -306,18 +308,7 @@ impl ClusterState {
                 let changes = Some(v1::Changes { position, resolved: version, ..Default::default() });
                 Ok(reply::Result::Scan(v1::ScanReply { covered: Some(covered), changes, ..Default::default() }))
             }
-            request::Op::Scan(scan) => {
-                assert!(scan.page_rows >= 1 && scan.prefix.is_empty() && scan.page_token.is_empty());
-                let reverse = scan.order() == v1::Order::Descending;
-                let limit = self.rows_max.min(scan.page_rows as usize);
-                let (rows, covered) = self.look(part, tokens, scan.range.as_ref(), reverse, limit)?;
-                Ok(reply::Result::Scan(v1::ScanReply {
-                    rows,
-                    reads: vec![read],
-                    covered: Some(covered),
-                    ..Default::default()
-                }))
-            }
+            request::Op::Scan(scan) => self.scan(part, tokens, &scan, read).map(reply::Result::Scan),
             request::Op::Count(count) => {
                 let (rows, covered) = self.look(part, tokens, count.range.as_ref(), false, self.rows_max)?;
                 let (count, covered) = (rows.len() as u64, Some(covered));
@@ -346,7 +337,7 @@ impl ClusterState {
         Ok(v1::GetReply { found: row.is_some(), row, read: Some(read) })
     }
 
-    fn look(
+    pub(super) fn look(
         &self,
         part: &FakePartition,
         tokens: Tokens,
@@ -360,6 +351,7 @@ impl ClusterState {
                 Some(tokens) => (asked, tokens),
                 None => return Err(self.error(Reason::WrongPartition, None)),
             },
+            Layout::Ordered if self.has_missed_splits => (asked, Tokens::ALL),
             Layout::Ordered => {
                 let inside = asked.intersect(&part.span);
                 let leads = if reverse { inside.end == asked.end } else { inside.start == asked.start };

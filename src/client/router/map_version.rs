@@ -15,10 +15,7 @@ use super::fields::{for_each_read, for_each_write};
 use crate::token::SessionToken;
 use bytes::Bytes;
 use meridian_base::error::Error;
-use meridian_proto::{
-    op::{Answer, Op},
-    v1,
-};
+use meridian_proto::{op::Answer, v1};
 
 /// The epoch of bounds of a partition that was never split or merged.
 const AS_CREATED: u64 = 1;
@@ -40,12 +37,12 @@ pub(super) fn add_to_token(token: &mut Bytes, bounds: u64, map_version: u64) {
     }
 }
 
-/// The oldest version of the map by which a request may be routed; 0 if any will do.
+/// The oldest version of the map by which a read with these options may be routed; 0 if any will do.
 ///
 /// # Errors
 /// `INVALID_FIELD` if its session token is damaged.
-pub(super) fn needed_by(op: &Op) -> Result<u64, Error> {
-    let session = op.options().filter(|options| options.consistency() == v1::Consistency::Session);
+pub(super) fn needed_by(options: Option<&v1::ReadOptions>) -> Result<u64, Error> {
+    let session = options.filter(|options| options.consistency() == v1::Consistency::Session);
     session.map_or(Ok(0), |options| Ok(SessionToken::decode(options.session_token.clone())?.map_version()))
 }
 
@@ -88,11 +85,10 @@ mod tests {
         assert_eq!(SessionToken::decode(token.clone()).unwrap().seen(ID), Some(SEEN));
         let consistency = v1::Consistency::Session as i32;
         let options = v1::ReadOptions { consistency, session_token: token, ..Default::default() };
-        let get = |options| Op::Get(v1::GetRequest { options: Some(options), ..Default::default() });
-        assert_eq!(needed_by(&get(options.clone())), Ok(41));
+        assert_eq!(needed_by(Some(&options)), Ok(41));
         let eventual = v1::ReadOptions { consistency: v1::Consistency::Eventual as i32, ..options.clone() };
-        assert_eq!(needed_by(&get(eventual)), Ok(0), "it promises nothing about sessions");
-        assert!(needed_by(&get(v1::ReadOptions { session_token: Bytes::from_static(b"x"), ..options })).is_err());
+        assert_eq!(needed_by(Some(&eventual)), Ok(0), "it promises nothing about sessions");
+        assert!(needed_by(Some(&v1::ReadOptions { session_token: Bytes::from_static(b"x"), ..options })).is_err());
     }
 
     #[test]

@@ -56,6 +56,7 @@ pub use caller::{Awaited, Outgoing};
 pub use caller::{Caller, Question};
 pub(crate) use dispatcher::FirstAttempt;
 pub(crate) use fields::{newest_version, time_of};
+pub(crate) use ranges::add_check;
 #[doc(hidden)]
 pub use ranges::{ReadAhead, Steps};
 pub use reach::Reach;

@@ -175,7 +175,7 @@ impl Run {
             let mut whole = v1::ScanReply::default();
             while let Some(page) = pages.try_next().await.map_err(|error| self.explain(error.into(), &scan.keyspace))? {
                 whole.rows.extend(page.rows);
-                whole.checks.extend(page.checks);
+                page.checks.into_iter().for_each(|check| crate::router::add_check(&mut whole.checks, check));
                 whole.reads.extend(page.reads);
             }
             let checks = {

@@ -3,17 +3,20 @@
 //! Several partitions are asked at the same time. [`RangeProgress`] decides what to ask next, by what the answers
 //! covered so far, and puts the rows in order. A stream of pages from large partitions goes on with [`ReadAhead`].
 
+mod checks;
+mod first_page;
 mod key_sampler;
 mod read_ahead;
 mod snapshot;
 mod totals;
 
+pub(crate) use checks::add_check;
 pub use read_ahead::ReadAhead;
 pub use totals::Steps;
 
 use super::{
-    KeyspaceInfo, Router, caller::Caller, mismatched, partition_request::PartitionReply, replicas::is_unavailable,
-    time_of,
+    KeyspaceInfo, Router, caller::Caller, dispatcher::REFRESH_MAX, mismatched, partition_request::PartitionReply,
+    replicas::is_unavailable,
 };
 use crate::{
     progress::{
@@ -23,13 +26,15 @@ use crate::{
     query,
 };
 use bytes::Bytes;
+use checks::OpenChecks;
 use futures_util::{
     FutureExt as _, Stream, StreamExt as _,
     stream::{self, FuturesUnordered},
 };
 use meridian_base::{
     error::{Error, Reason},
-    key::{Layout, Span},
+    grouping::Grouping,
+    key::{Layout, Span, Tokens},
     plant::{Bug, planted},
 };
 use meridian_placement::Map;
@@ -53,10 +58,11 @@ const STREAM_PAGE_ROWS_MAX: u32 = 2_500;
 /// How often a stream of pages yields to the other tasks of its thread between two pages. A write needs about this many
 /// turns. If the stream yielded only once, a write could have to wait for a page at each of its turns.
 const YIELDS_BETWEEN_PAGES: usize = 8;
-/// Each partition of a hashed keyspace is asked for a quarter more than its even share of the page, and for this many
-/// rows on top of that, because keys are never spread quite evenly.
-const SHARE_SLACK_ROWS: usize = 16;
-/// The same for bytes.
+/// Each partition of a hashed keyspace can have a row of every group. It is asked for at least this part of a page of groups,
+/// which bounds the round trips.
+const GROUPS_SHARE_MIN: usize = 4;
+/// Each partition of a hashed keyspace is asked for a quarter more than its even share of a page's bytes, and for this many
+/// on top of that, because keys are never spread quite evenly.
 const SHARE_SLACK_BYTES: usize = 16 << 10;
 /// A page of an ordered scan ends when the notes in it about the partitions that were read have this many bytes.
 const DETAILS_BYTES_MAX: usize = 512 << 10;
@@ -71,6 +77,7 @@ struct Cursor {
     /// All keys of the scan.
     whole: Span,
     progress: RangeProgress,
+    /// Its offset is the number of rows that are still to be skipped.
     request: v1::ScanRequest,
     reverse: bool,
     /// Whether to leave out partitions that cannot answer.
@@ -85,6 +92,7 @@ struct Cursor {
     part_bytes: usize,
     /// In a difference: the parts whose keys the partitions have listed, until pages have covered them.
     listed: Vec<v1::Covered>,
+    checks: OpenChecks,
     /// The latest pages in a row that each came from one partition.
     large_pages: usize,
 }
@@ -98,7 +106,45 @@ impl Cursor {
             limit: self.request.limit,
             keys_only: self.request.keys_only,
             time: self.request.since.or_else(|| self.request.options.as_ref().map(|options| options.at)).unwrap_or(0),
+            groups: (!self.request.delimiter.is_empty()).then(|| (self.request.prefix.len(), &*self.request.delimiter)),
         }
+    }
+
+    fn grouping(&self) -> Option<Grouping> {
+        Grouping::new(&self.request.prefix, &self.request.delimiter)
+    }
+
+    /// Continues with these keys, and forgets all that was fetched.
+    fn continue_at(&mut self, rest: Span, limit: Option<u64>) {
+        self.progress = RangeProgress::new(self.keyspace.layout, rest, self.reverse, limit).grouped(self.grouping());
+    }
+
+    /// The rows that the limit allows in a page with room for `room`.
+    fn rows_wanted(&self, room: usize) -> usize {
+        self.progress.limit().map_or(room, |limit| room.min(usize::try_from(limit).unwrap_or(room)))
+    }
+
+    /// Completes a page, except for its rows. `left` was left to read before it; only differences and checks need that.
+    fn end_page(&mut self, left: Option<Span>, page: &mut PageRows, reply: &mut v1::ScanReply) -> Result<(), Error> {
+        self.progress.cancel_questions();
+        if let Some(left) = left.as_ref().filter(|_| self.request.with_checks) {
+            let passed = match (self.progress.rest(), page.rows.last()) {
+                (Some(rest), _) => left.before(&rest, self.reverse),
+                (None, Some(last)) if self.progress.limit() == Some(0) => left.through_key(&last.key, self.reverse),
+                (None, _) => left.clone(),
+            };
+            reply.checks = self.checks.take(&passed, self.reverse);
+        }
+        if let Some(left) = left.filter(|_| self.request.since.is_some()) {
+            self.describe_difference(left, reply)?;
+        }
+        reply.next_page_token = self.token_after(page);
+        if let Some(grouping) = self.grouping().filter(|_| self.request.keys_only) {
+            for row in &mut page.rows {
+                row.key.truncate(grouping.name(&row.key).unwrap_or(&row.key).len());
+            }
+        }
+        Ok(())
     }
 
     /// Leaves a part out, and returns what to report about that.
@@ -152,7 +198,7 @@ impl Cursor {
     /// wait in memory for the next page.
     fn next_part(&mut self, map: &Map, room: usize, asked: usize) -> Option<(Part, Op)> {
         let id = self.keyspace.id;
-        let enough = self.progress.limit().map_or(room, |limit| room.min(usize::try_from(limit).unwrap_or(room)));
+        let enough = self.rows_wanted(room);
         // The first part that an ordered scan asks for is next in order: its rows are needed in any case.
         let is_ahead = self.sharers == 1 && asked > 0;
         let expected = if is_ahead { self.progress.fetched() + asked * self.part_rows } else { 0 };
@@ -165,22 +211,28 @@ impl Cursor {
         let (page_rows, page_bytes) = match self.sharers {
             1 => (wanted, page_bytes_max),
             sharers => {
-                (wanted / sharers * 5 / 4 + SHARE_SLACK_ROWS, page_bytes_max / sharers * 5 / 4 + SHARE_SLACK_BYTES)
+                let least = if self.request.delimiter.is_empty() { 0 } else { wanted / GROUPS_SHARE_MIN };
+                (share_of(wanted, part.tokens).max(least), page_bytes_max / sharers * 5 / 4 + SHARE_SLACK_BYTES)
             }
         };
-        let request = v1::ScanRequest {
+        let op = self.request_for(&part, page_rows, page_bytes.min(page_bytes_max));
+        Some((part, op))
+    }
+
+    /// The request for at most this many rows and bytes of a part.
+    fn request_for(&self, part: &Part, rows: usize, bytes: usize) -> Op {
+        Op::Scan(v1::ScanRequest {
             range: Some(query::range_of_span(&part.span)),
-            prefix: Bytes::new(),
+            prefix: if self.request.delimiter.is_empty() { Bytes::new() } else { self.request.prefix.clone() },
             packed: true,
-            page_rows: page_rows.clamp(1, query::PAGE_ROWS_MAX as usize) as u32,
-            page_bytes: page_bytes.min(page_bytes_max) as u32,
+            page_rows: rows.clamp(1, query::PAGE_ROWS_MAX as usize) as u32,
+            page_bytes: bytes as u32,
             limit: None,
             // Nodes before release 0.5 refuse it for the past. `range_check` needs only the time then.
             with_checks: self.request.with_checks
                 && self.request.options.as_ref().is_none_or(|options| options.at == 0),
             ..self.request.clone()
-        };
-        Some((part, Op::Scan(request)))
+        })
     }
 
     /// Learns from the answer of a partition how many partitions to ask ahead.
@@ -190,8 +242,8 @@ impl Cursor {
         }
         // Only a partition that was read from end to end tells something about the next ones.
         let is_whole = query::partition_at(map, self.keyspace.id, &part.edge)
-            .is_some_and(|(_, partition)| part.span.contains_span(&partition));
-        if is_whole && covered.span.contains_span(&part.span) {
+            .is_some_and(|(_, partition)| covered.span.contains_span(&partition));
+        if is_whole {
             self.window = (self.window * 2).min(WINDOW_ORDERED_MAX);
             self.part_rows = reply.rows.len();
             let costs = reply.reads.iter().filter_map(|read| read.scan);
@@ -199,6 +251,16 @@ impl Cursor {
         }
     }
 }
+
+/// How many of the next `rows` of a hashed keyspace to ask these tokens for: their share, and three standard deviations. One
+/// more row shows that the partition has no further row for the page.
+fn share_of(rows: usize, tokens: Tokens) -> usize {
+    let mean = rows as f64 * ((tokens.last - tokens.first) as f64 / u64::MAX as f64);
+    rows.min((mean + 3.0 * mean.sqrt()).ceil() as usize + 1)
+}
+
+/// A part, and the answer of its partition. The rows of the answer are still packed.
+type Answered = (Part, Result<(Coverage, v1::ScanReply), Error>);
 
 /// The state of a stream of pages.
 enum Pages {
@@ -212,7 +274,7 @@ impl<C: Caller> Router<C> {
     /// Reads one page.
     pub(super) async fn scan(&self, scan: v1::ScanRequest, deadline: Instant) -> Result<v1::ScanReply, Error> {
         let mut cursor = self.open_scan(scan, deadline).await?;
-        self.next_page(&mut cursor, deadline).await
+        self.first_page(&mut cursor, deadline).await
     }
 
     /// Reads all pages, each within `page_deadline`. Rows that were fetched ahead are kept for the next page.
@@ -240,6 +302,7 @@ impl<C: Caller> Router<C> {
                 tokio::task::yield_now().await;
             }
         }
+        let is_first = matches!(pages, Pages::Begin(_));
         let mut cursor = match pages {
             Pages::End => return None,
             Pages::Ahead(mut ahead) => {
@@ -260,7 +323,10 @@ impl<C: Caller> Router<C> {
                 Err(error) => return Some((Err(error), Pages::End)),
             },
         };
-        let page = self.next_page(&mut cursor, deadline).await;
+        let page = match is_first {
+            true => self.first_page(&mut cursor, deadline).await,
+            false => Box::pin(self.next_page(&mut cursor, None, deadline)).await,
+        };
         let Ok(read) = &page else { return Some((page, Pages::End)) };
         cursor.large_pages = if is_large(read) { cursor.large_pages + 1 } else { 0 };
         if cursor.large_pages < LARGE_AFTER_PAGES || !may_read_ahead(&cursor.request, &cursor.keyspace.layout) {
@@ -275,7 +341,7 @@ impl<C: Caller> Router<C> {
     /// order. A scan of a hashed keyspace stays whole: it asks all partitions at once anyway.
     ///
     /// # Errors
-    /// As a scan. `INVALID_FIELD` if it has a limit, or `parts` is 0.
+    /// As a scan. `INVALID_FIELD` if it has a limit, an offset or a delimiter, or `parts` is 0.
     pub async fn split_scan(
         &self,
         scan: v1::ScanRequest,
@@ -286,6 +352,10 @@ impl<C: Caller> Router<C> {
             return Err(Error::field("parts", "a scan needs at least one part"));
         } else if scan.limit.is_some() {
             return Err(Error::field("limit", "a scan with a limit cannot be split; give each part a scan of its own"));
+        } else if scan.offset > 0 {
+            return Err(Error::field("offset", "a scan with an offset cannot be split; begin it at a key instead"));
+        } else if !scan.delimiter.is_empty() {
+            return Err(Error::field("delimiter", "a scan with a delimiter cannot be split: parts would share groups"));
         }
         let token = scan.page_token.clone();
         let (cursor, map) = (self.open_scan(scan, deadline).await?, self.routing().map());
@@ -306,8 +376,19 @@ impl<C: Caller> Router<C> {
         let keyspace = self.keyspace(&scan.keyspace, deadline).await?;
         let whole = query::span_of_query(keyspace.kind, scan.range.as_ref(), &scan.prefix)?;
         query::check_scan(&scan)?;
+        self.wait_for_map_of_session(scan.options.as_ref(), deadline).await?;
         let reverse = scan.order() == v1::Order::Descending;
         let token = std::mem::take(&mut scan.page_token);
+        if !token.is_empty() {
+            scan.offset = 0;
+        }
+        query::check_scan_in(keyspace.kind, keyspace.layout, &scan)?;
+        if self.check_level(&scan).is_err() {
+            // The map may be older than an upgrade.
+            let version = self.routing().look().version();
+            Box::pin(self.partitions().refresh_map(version, deadline.min(Instant::now() + REFRESH_MAX))).await;
+            self.check_level(&scan)?;
+        }
         if scan.page_rows == 0 {
             scan.page_rows = query::PAGE_ROWS_DEFAULT;
         }
@@ -317,7 +398,8 @@ impl<C: Caller> Router<C> {
         };
         let mut cursor = Cursor {
             keyspace,
-            progress: RangeProgress::new(keyspace.layout, whole.clone(), reverse, scan.limit),
+            progress: RangeProgress::new(keyspace.layout, whole.clone(), reverse, scan.limit)
+                .grouped(Grouping::new(&scan.prefix, &scan.delimiter)),
             whole,
             reverse,
             skips: scan.on_partition_failure() == v1::OnPartitionFailure::Skip,
@@ -326,46 +408,65 @@ impl<C: Caller> Router<C> {
             part_rows: 0,
             part_bytes: 0,
             listed: Vec::new(),
+            checks: OpenChecks::default(),
             large_pages: 0,
             request: scan,
         };
         if !token.is_empty() {
             let position = page_token::decode(&cursor.query(), &token)?;
-            cursor.progress = RangeProgress::new(keyspace.layout, position.rest, reverse, position.limit);
+            cursor.continue_at(position.rest, position.limit);
         }
         Ok(cursor)
     }
 
-    async fn next_page(&self, cursor: &mut Cursor, deadline: Instant) -> Result<v1::ScanReply, Error> {
+    /// A session's range must be divided by a map that has the splits which the session has seen. Otherwise a replica that has
+    /// not applied a split would answer for both halves, without the session's writes to the new partition.
+    async fn wait_for_map_of_session(&self, options: Option<&v1::ReadOptions>, deadline: Instant) -> Result<(), Error> {
+        if !is_in_session(options) {
+            return Ok(());
+        }
+        Box::pin(self.partitions().dispatcher.wait_for_needed_map(options, deadline)).await
+    }
+
+    fn check_level(&self, scan: &v1::ScanRequest) -> Result<(), Error> {
+        query::check_scan_level(scan, self.routing().look().feature_level())
+    }
+
+    /// Puts a page together from the answers of partitions. `first` has arrived already.
+    async fn next_page(
+        &self,
+        cursor: &mut Cursor,
+        mut first: Option<Answered>,
+        deadline: Instant,
+    ) -> Result<v1::ScanReply, Error> {
         let rows_max = cursor.request.page_rows as usize;
         let (mut page, mut reply) = (PageRows::default(), v1::ScanReply::default());
-        let nothing_kept = cursor.progress.fetched() == 0;
+        let may_pass_on = cursor.progress.fetched() == 0 && cursor.request.delimiter.is_empty();
         // Of each answer, how many rows it had, and their bytes as they came.
         let mut answers = Vec::new();
         let (bytes_max, mut details_bytes) = (cursor.page_bytes_max(), 0);
-        let difference = cursor.request.since.and_then(|_| cursor.progress.rest());
+        let is_difference = cursor.request.since.is_some();
+        let left = if is_difference || cursor.request.with_checks { cursor.progress.rest() } else { None };
         let mut flight = FuturesUnordered::new();
         while !cursor.progress.take_rows(&mut page, rows_max, bytes_max) && !cursor.progress.is_done() {
-            let is_long = difference.is_some() && reply.reads.len() >= DIFFERENCE_ANSWERS_MAX * cursor.sharers;
-            if cursor.sharers == 1 && details_bytes >= DETAILS_BYTES_MAX
-                || is_long && cursor.progress.rest() != difference
-            {
+            let is_long = is_difference && reply.reads.len() >= DIFFERENCE_ANSWERS_MAX * cursor.sharers;
+            if cursor.sharers == 1 && details_bytes >= DETAILS_BYTES_MAX || is_long && cursor.progress.rest() != left {
                 break;
             }
             let map = self.routing().map();
-            while flight.len() < cursor.window {
+            while first.is_none() && flight.len() < cursor.window {
                 let next = cursor.next_part(&map, rows_max - page.rows.len(), flight.len());
                 let Some((part, op)) = next else { break };
                 flight.push(self.scan_part(cursor.keyspace, part, op, cursor.skips, deadline));
             }
-            let Some((part, result)) = flight.next().await else {
-                return Err(Error::new(Reason::Internal, "a scan has nothing to wait for and is not at its end"));
-            };
+            let answered = if first.is_some() { first.take() } else { flight.next().await };
+            let (part, result) = answered.ok_or_else(nothing_to_wait_for)?;
             match result {
-                Ok((covered, answer)) => {
+                Ok((covered, mut answer)) => {
+                    unpack_rows(&mut answer)?;
                     cursor.learn_sizes(&map, &part, &covered, &answer);
                     if cursor.request.with_checks {
-                        reply.checks.push(range_check(&cursor.request.keyspace, &answer)?);
+                        cursor.checks.add(&cursor.request.keyspace, &covered.span, &answer)?;
                     }
                     details_bytes += answer.reads.iter().map(Message::encoded_len).sum::<usize>();
                     if cursor.request.packed {
@@ -387,14 +488,12 @@ impl<C: Caller> Router<C> {
             }
         }
         drop(flight);
-        cursor.progress.cancel_questions();
-        difference.map_or(Ok(()), |left| cursor.describe_difference(left, &mut reply))?;
-        reply.next_page_token = cursor.token_after(&page);
+        cursor.end_page(left, &mut page, &mut reply)?;
         if cursor.request.packed {
             reply.packed_rows = match answers.as_slice() {
                 // The page is exactly the rows of one answer, so their bytes need not be made again. (Older nodes send
                 // rows as messages, without packed bytes.)
-                [(rows, packed)] if nothing_kept && !packed.is_empty() && *rows == page.rows.len() => packed.clone(),
+                [(rows, packed)] if may_pass_on && !packed.is_empty() && *rows == page.rows.len() => packed.clone(),
                 _ => self.caller().hold(rows::pack(&page.rows)),
             };
         } else {
@@ -404,22 +503,12 @@ impl<C: Caller> Router<C> {
     }
 
     /// Asks one partition for its part of a page.
-    async fn scan_part(
-        &self,
-        keyspace: KeyspaceInfo,
-        part: Part,
-        op: Op,
-        skips: bool,
-        deadline: Instant,
-    ) -> (Part, Result<(Coverage, v1::ScanReply), Error>) {
+    async fn scan_part(&self, keyspace: KeyspaceInfo, part: Part, op: Op, skips: bool, deadline: Instant) -> Answered {
         let now = Instant::now();
         // If this partition does not answer and is left out, time must remain for the rest of the page.
         let deadline = if skips { now + deadline.saturating_duration_since(now) / 2 } else { deadline };
         let result = self.read_part(keyspace, &part, op, deadline).await.and_then(|served| match served.result {
             Answer::Scan(mut answer) => {
-                if !answer.packed_rows.is_empty() {
-                    answer.rows = rows::unpack(&answer.packed_rows).map_err(|error| damaged(&error))?;
-                }
                 for cost in answer.reads.iter_mut().filter_map(|read| read.scan.as_mut()) {
                     cost.attempts = served.attempts;
                     cost.took_us = now.elapsed().as_micros() as u64;
@@ -453,21 +542,20 @@ impl<C: Caller> Router<C> {
     }
 }
 
-/// What a transaction needs to make sure that the range of this answer, which comes from one partition, is unchanged.
-fn range_check(keyspace: &str, answer: &v1::ScanReply) -> Result<v1::RangeCheck, Error> {
-    if let Some(check) = answer.checks.first() {
-        return Ok(check.clone());
+/// Reads the packed rows of an answer into its `rows`. Older nodes send those instead.
+fn unpack_rows(answer: &mut v1::ScanReply) -> Result<(), Error> {
+    if !answer.packed_rows.is_empty() {
+        answer.rows = rows::unpack(&answer.packed_rows).map_err(|error| damaged(&error))?;
     }
-    // Nodes before release 0.4 make no checks. If a transaction was open, no time is known up to which the range is final.
-    let read = answer.reads.first().ok_or_else(mismatched)?;
-    let has_waited = matches!(read.consistency(), v1::Consistency::Linearizable | v1::Consistency::Lease);
-    let read_at = match read.at {
-        0 if read.has_locks && !has_waited => 0,
-        0 => time_of(read)?,
-        at => at,
-    };
-    let (keyspace, part, rows) = (keyspace.to_owned(), answer.covered.clone(), answer.rows.len() as u64);
-    Ok(v1::RangeCheck { keyspace, part, rows, read_at })
+    Ok(())
+}
+
+fn is_in_session(options: Option<&v1::ReadOptions>) -> bool {
+    options.is_some_and(|options| options.consistency() == v1::Consistency::Session)
+}
+
+fn nothing_to_wait_for() -> Error {
+    Error::new(Reason::Internal, "a scan has nothing to wait for and is not at its end")
 }
 
 fn damaged(error: &prost::DecodeError) -> Error {

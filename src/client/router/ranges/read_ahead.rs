@@ -320,7 +320,7 @@ fn after(part: &Span, rest: &Span) -> Span {
 /// Whether a scan may read more than its caller has asked for so far, in pages that are independent of each other.
 pub(super) fn may_read_ahead(scan: &v1::ScanRequest, layout: &Layout) -> bool {
     let skips = scan.on_partition_failure() == v1::OnPartitionFailure::Skip;
-    *layout == Layout::Ordered && scan.limit.is_none() && !scan.with_checks && !skips
+    *layout == Layout::Ordered && scan.limit.is_none() && !scan.with_checks && !skips && scan.delimiter.is_empty()
 }
 
 /// Whether one partition has filled a page.

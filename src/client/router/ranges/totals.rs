@@ -73,6 +73,7 @@ impl<C: Caller> Router<C> {
         let keyspace = self.keyspace(&count.keyspace, steps.deadline()).await?;
         let whole = query::span_of_query(keyspace.kind, count.range.as_ref(), &count.prefix)?;
         ReadLevel::of(count.options.as_ref())?;
+        self.wait_for_map_of_session(count.options.as_ref(), steps.deadline()).await?;
         let count = v1::CountRequest { prefix: Bytes::new(), ..count };
         let is_at_a_time = count.options.as_ref().is_some_and(|options| options.at != 0);
         for _ in 0..COUNT_ATTEMPTS_MAX {
@@ -85,7 +86,7 @@ impl<C: Caller> Router<C> {
     }
 
     /// Adds up the answers of the partitions. Also returns whether one question was for the whole range.
-    async fn count_parts(
+    pub(super) async fn count_parts(
         &self,
         keyspace: KeyspaceInfo,
         whole: &Span,

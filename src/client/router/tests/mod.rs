@@ -16,6 +16,7 @@ use tokio::time::Instant;
 
 mod bundles;
 mod failover;
+mod fake_scans;
 mod nearest;
 mod ranges;
 mod sites;

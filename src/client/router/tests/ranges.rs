@@ -1,6 +1,6 @@
 //! Scans, counts and range deletes while the partitions change.
 
-use super::{Instant, TestRouter, in_5_s, ordered, run};
+use super::{Instant, TestRouter, fake_scans::name_of, in_5_s, ordered, run};
 use crate::{
     query,
     router::{
@@ -12,7 +12,8 @@ use bytes::Bytes;
 use futures_util::StreamExt as _;
 use meridian_base::{
     error::{Error, Reason},
-    key::{Layout, Span, position, position_of_token},
+    feature::Level,
+    key::{Layout, Span, position, position_of_token, token},
 };
 use meridian_proto::{
     rows,
@@ -103,6 +104,8 @@ struct Case {
     events: Vec<(Event, Event)>,
     /// Whether to read one stream of pages, instead of one request for each page.
     stream: bool,
+    /// The other fields of the request.
+    more: v1::ScanRequest,
 }
 
 fn bound() -> impl Strategy<Value = Option<v1::Bound>> {
@@ -132,7 +135,8 @@ prop_compose! {
             split_at.into_iter().filter(|key| !key.is_empty()).collect()
         };
         let rows = rows.into_iter().collect();
-        Case { hashed, split_at, rows, range: v1::KeyRange { lower, upper }, reverse, limit, pages, events, stream }
+        let range = v1::KeyRange { lower, upper };
+        Case { hashed, split_at, rows, range, reverse, limit, pages, events, stream, more: Default::default() }
     }
 }
 
@@ -142,6 +146,12 @@ impl Case {
         let mut keys: Vec<Bytes> = self.rows.iter().filter(|key| span.contains(key)).cloned().collect();
         if self.reverse {
             keys.reverse();
+        }
+        keys.retain(|key| key.starts_with(&self.more.prefix));
+        keys.dedup_by_key(|key| name_of(key, &self.more));
+        keys.drain(..keys.len().min(self.more.offset as usize));
+        if self.more.keys_only {
+            keys = keys.iter().map(|key| name_of(key, &self.more)).collect();
         }
         keys.truncate(self.limit.map_or(usize::MAX, |limit| limit as usize));
         keys
@@ -154,23 +164,27 @@ impl Case {
             order: order as i32,
             limit: self.limit,
             page_rows: self.pages[0],
-            ..Default::default()
+            ..self.more.clone()
         }
     }
 
     fn fake(&self) -> (TestRouter, Arc<FakeCluster>) {
         let fake = FakeCluster::new(if self.hashed { Layout::Hashed } else { Layout::Ordered }, &self.split_at);
+        if self.more != v1::ScanRequest::default() {
+            fake.set_level(Level::LATEST);
+        }
         for key in &self.rows {
             fake.state.lock().put(key.clone(), key.clone());
         }
         (Router::new(Arc::clone(&fake)), fake)
     }
 
-    /// Reads all rows. One event happens before each page, and one while it is read.
-    async fn read(&self) -> Result<Vec<Bytes>, Error> {
+    /// Reads all keys, and their checks. One event happens before each page, and one while it is read.
+    async fn read(&self) -> Result<(Vec<Bytes>, Vec<v1::RangeCheck>), Error> {
         let (router, fake) = self.fake();
         let mut events = self.events.iter();
         let mut keys = Vec::new();
+        let mut checks = Vec::new();
         let mut scan = self.scan();
         let mut stream = std::pin::pin!(router.scan_pages(scan.clone(), Duration::from_secs(5)));
         for turn in 0.. {
@@ -193,9 +207,12 @@ impl Case {
             let page = page?;
             let rows_max = if self.stream { self.pages[0] } else { scan.page_rows };
             assert!(page.rows.len() <= rows_max as usize, "{} rows in a page of {rows_max}", page.rows.len());
+            let checked: u64 = page.checks.iter().map(|check| check.rows).sum();
+            assert!(!scan.with_checks || checked == page.rows.len() as u64, "{page:?}");
+            page.checks.into_iter().for_each(|check| crate::router::add_check(&mut checks, check));
             keys.extend(page.rows.into_iter().map(|row| row.key));
             if page.next_page_token.is_empty() {
-                return Ok(keys);
+                return Ok((keys, checks));
             }
             scan.page_token = page.next_page_token;
             assert!(turn < 500, "the scan does not end");
@@ -213,8 +230,46 @@ proptest! {
 
     #[test]
     fn a_scan_over_changing_partitions_equals_the_model(case in case()) {
-        let keys = paused().block_on(case.read()).unwrap();
-        prop_assert_eq!(keys, case.expected());
+        prop_assert_eq!(paused().block_on(case.read()).unwrap().0, case.expected());
+    }
+
+    #[test]
+    fn an_offset_over_changing_partitions_equals_the_model(mut case in case(), offset in 1..25_u64) {
+        case.more.offset = offset;
+        prop_assert_eq!(paused().block_on(case.read()).unwrap().0, case.expected());
+    }
+
+    #[test]
+    fn groups_over_changing_partitions_equal_the_model(
+        mut case in case(),
+        prefix in prop::sample::select(vec!["", "", "a"]),
+        delimiter in prop::sample::select(vec![&b"a"[..], b"\0", b"\xFF", b"aa"]),
+        keys_only in any::<bool>(),
+    ) {
+        case.more = v1::ScanRequest { prefix: prefix.into(), delimiter: delimiter.into(), keys_only, ..case.more };
+        prop_assert_eq!(paused().block_on(case.read()).unwrap().0, case.expected());
+    }
+
+    #[test]
+    fn the_checks_of_a_scan_cover_each_key_once_and_end_at_its_limit(
+        mut case in case(),
+        absent in prop::collection::vec(key(), 60),
+    ) {
+        case.more.with_checks = true;
+        let (keys, checks) = paused().block_on(case.read()).unwrap();
+        let covers = |check: &v1::RangeCheck, key: &Bytes| {
+            let part = query::coverage_of_pb(check.part.as_ref()).unwrap();
+            part.span.contains(key) && part.tokens.contains(token(key))
+        };
+        for check in &checks {
+            prop_assert_eq!(case.rows.iter().filter(|key| covers(check, key)).count() as u64, check.rows);
+        }
+        let last = keys.last().filter(|_| case.limit == Some(keys.len() as u64));
+        for key in case.rows.iter().chain(&absent) {
+            let is_reached = last.is_none_or(|last| if case.reverse { key >= last } else { key <= last });
+            let is_read = is_reached && query::span_of_range(&case.range).contains(key);
+            prop_assert_eq!(checks.iter().filter(|check| covers(check, key)).count(), usize::from(is_read), "{:?}", key);
+        }
     }
 
     #[test]
@@ -485,4 +540,33 @@ async fn the_parts_of_a_scan_have_each_row_once() {
     }
     let limited = v1::ScanRequest { limit: Some(5), ..scan };
     assert_eq!(router.split_scan(limited, 2, in_5_s()).await.unwrap_err().reason, Reason::InvalidField);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_offset_counts_the_partitions_before_its_page_and_needs_none_behind_it() {
+    let (router, fake, keys) = large_partitions();
+    let scan = v1::ScanRequest { offset: 1_050, limit: Some(3), ..Default::default() };
+    assert_eq!(page(&router, scan.clone()).await.unwrap_err().reason, Reason::VersionMismatch);
+    assert!(fake.state.lock().calls.is_empty(), "an older node would ignore the offset");
+    fake.set_level(Level::SIXTH);
+    fake.state.lock().no_quorum.insert(7);
+    assert_eq!(keys_of(&router, scan.clone()).await, keys[1_050..1_053]);
+    assert_eq!(fake.state.lock().calls.iter().filter(|(_, name)| *name == "scan").count(), 2);
+    fake.state.lock().no_quorum.insert(3);
+    assert_eq!(page(&router, scan).await.unwrap_err().reason, Reason::NoQuorum);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_session_that_has_seen_a_split_reads_the_new_partition_although_a_replica_lags() {
+    let session_token = crate::token::SessionToken::of_map(2).encode();
+    let options =
+        Some(v1::ReadOptions { consistency: v1::Consistency::Session as i32, session_token, ..Default::default() });
+    let scan = request::Op::Scan(v1::ScanRequest { options: options.clone(), ..Default::default() });
+    for op in [scan, request::Op::Count(v1::CountRequest { options, ..Default::default() })] {
+        let (router, fake) = ordered(&[]);
+        fake.state.lock().split(&"m".into(), false);
+        fake.state.lock().has_missed_splits = true;
+        run(&router, op.clone()).await.unwrap();
+        assert_eq!(fake.state.lock().calls.len(), 2, "{op:?}");
+    }
 }

@@ -1,0 +1,89 @@
+//! The checks of a scan in a transaction.
+//!
+//! Partitions can answer with more rows than a page returns. A page checks only the keys that it has passed, so that a
+//! transaction does not fail for rows that it never saw.
+
+use crate::{
+    query,
+    router::{mismatched, time_of},
+};
+use bytes::Bytes;
+use meridian_base::{error::Error, key::Span};
+use meridian_proto::v1;
+
+/// The checks of answers, as far as no page has passed their keys.
+#[derive(Default)]
+pub(super) struct OpenChecks(Vec<OpenCheck>);
+
+struct OpenCheck {
+    of_answer: v1::RangeCheck,
+    /// The keys that are left.
+    span: Span,
+    /// The keys of the answer's rows.
+    keys: Vec<Bytes>,
+}
+
+impl OpenChecks {
+    /// Adds the answer of a partition, which covers `span`.
+    pub(super) fn add(&mut self, keyspace: &str, span: &Span, answer: &v1::ScanReply) -> Result<(), Error> {
+        let keys = answer.rows.iter().map(|row| row.key.clone()).collect();
+        self.0.push(OpenCheck { of_answer: range_check(keyspace, answer)?, span: span.clone(), keys });
+        Ok(())
+    }
+
+    /// Removes and returns the checks for a page that has passed these keys.
+    pub(super) fn take(&mut self, passed: &Span, reverse: bool) -> Vec<v1::RangeCheck> {
+        let mut checks = Vec::new();
+        for open in self.0.iter_mut().filter(|open| open.span.overlaps(passed)) {
+            let span = open.span.intersect(passed);
+            let mut check = open.of_answer.clone();
+            check.rows = open.keys.iter().filter(|key| span.contains(key)).count() as u64;
+            check.part.get_or_insert_default().range = Some(query::range_of_span(&span));
+            add_check(&mut checks, check);
+            open.span = open.span.after(passed, reverse);
+        }
+        self.0.retain(|open| !open.span.is_empty());
+        checks
+    }
+}
+
+/// Adds a check to those of the same scan. If it continues the last check of its hashed partition, and has the same time, the two
+/// become one. Otherwise each page would use one of the transaction's checks for each partition.
+pub(crate) fn add_check(checks: &mut Vec<v1::RangeCheck>, check: v1::RangeCheck) {
+    let tokens =
+        |check: &v1::RangeCheck| query::tokens_to_pb(&query::tokens_of_pb(check.part.as_ref()?.tokens.as_ref()));
+    if let Some(own) = tokens(&check)
+        && let Some(last) = checks.iter_mut().rfind(|last| tokens(last) == Some(own))
+        && last.read_at == check.read_at
+        && let Some(both) = joined(last, &check).or_else(|| joined(&check, last))
+    {
+        last.rows += check.rows;
+        last.part.get_or_insert_default().range = Some(query::range_of_span(&both));
+    } else {
+        checks.push(check);
+    }
+}
+
+/// The keys of two checks, if the second begins where the first ends.
+fn joined(lower: &v1::RangeCheck, upper: &v1::RangeCheck) -> Option<Span> {
+    let lower = query::coverage_of_pb(lower.part.as_ref()).ok()?.span;
+    let upper = query::coverage_of_pb(upper.part.as_ref()).ok()?.span;
+    (lower.end == Some(upper.start)).then(|| Span::new(lower.start, upper.end))
+}
+
+/// What a transaction needs to make sure that the range of this answer, which comes from one partition, is unchanged.
+fn range_check(keyspace: &str, answer: &v1::ScanReply) -> Result<v1::RangeCheck, Error> {
+    if let Some(check) = answer.checks.first() {
+        return Ok(check.clone());
+    }
+    // Nodes before release 0.4 make no checks. If a transaction was open, no time is known up to which the range is final.
+    let read = answer.reads.first().ok_or_else(mismatched)?;
+    let has_waited = matches!(read.consistency(), v1::Consistency::Linearizable | v1::Consistency::Lease);
+    let read_at = match read.at {
+        0 if read.has_locks && !has_waited => 0,
+        0 => time_of(read)?,
+        at => at,
+    };
+    let rows = answer.rows.len() as u64;
+    Ok(v1::RangeCheck { keyspace: keyspace.to_owned(), part: answer.covered.clone(), rows, read_at })
+}
