@@ -295,9 +295,7 @@ impl Items {
         match &mut reply.result {
             Some(Answer::Get(get)) => self.push_get(reply.id, get),
             Some(Answer::Write(write)) => self.push_write(reply.id, write),
-            Some(Answer::Scan(scan)) if scan.packed_rows.len() >= PIECE_BYTES_MIN => {
-                self.push_scan(reply.id, scan);
-            }
+            Some(Answer::Scan(scan)) => self.push_scan(reply.id, scan),
             _ => message::encode(ITEMS, &reply, &mut self.bytes),
         }
     }
@@ -342,12 +340,16 @@ impl Items {
     /// The packed rows are the last field of a page, so they can be a piece of their own and are not copied.
     fn push_scan(&mut self, id: u64, scan: &mut v1::ScanReply) {
         let packed = std::mem::take(&mut scan.packed_rows);
-        let packed_head = Head::new(PACKED_ROWS, packed.len() as u64);
+        let packed_head = Head::of_bytes(PACKED_ROWS, &packed);
         let scan_len = scan.encoded_len() + packed_head.len() + packed.len();
         put_reply_head(&mut self.bytes, id, SCAN, scan_len);
         scan.encode_raw(&mut self.bytes);
         packed_head.put(&mut self.bytes);
-        self.pieces.extend([std::mem::take(&mut self.bytes).into(), packed]);
+        if packed.len() < PIECE_BYTES_MIN {
+            self.bytes.extend_from_slice(&packed);
+        } else {
+            self.pieces.extend([std::mem::take(&mut self.bytes).into(), packed]);
+        }
     }
 
     /// Returns all answers, as the pieces of a `PipelineReply`. Passes each piece that was written here to `written`,

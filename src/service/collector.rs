@@ -30,6 +30,11 @@ use tokio::time::{Instant, timeout};
 pub const BUNDLE_MAX: usize = 256;
 /// A bundle takes no further request once it has this many bytes.
 const BUNDLE_BYTES: usize = 256 << 10;
+/// A bundle takes no further scan once its scans ask for this many rows. Large answers leave in slices, one after the other,
+/// and each slice waits for a leadership check of its own.
+pub const BUNDLE_ROWS: usize = 1_024;
+/// The bytes that a scan counts for each row that it asks for.
+pub(crate) const ASKED_ROW_BYTES: usize = BUNDLE_BYTES / BUNDLE_ROWS;
 /// A request is compared with this many open bundles of its key, the latest first, before it begins a new one.
 const BUNDLES_LOOKED_AT_MAX: usize = 8;
 /// A bundle that keeps growing is closed after the other tasks have had this many turns.

@@ -29,6 +29,7 @@ use meridian_base::{
 };
 use meridian_client::{
     consistency::ReadLevel,
+    query,
     router::Outgoing,
     token::{Seen, SessionToken},
 };
@@ -45,6 +46,9 @@ use std::{
     sync::{Arc, Weak},
 };
 use tokio::time::Instant;
+
+/// Most rows of a scan that shares a bundle.
+const SHORT_SCAN_ROWS_MAX: usize = 256;
 
 /// Executes requests on this node's replicas.
 #[derive(Clone)]
@@ -228,8 +232,8 @@ pub(super) fn left_behind(node: &Node, id: PartitionId) -> Error {
     Error::new(Reason::NotLeader, message).hint(node.hint(id))
 }
 
-/// Whether two requests can be executed together: both read single rows of the same partition with the same options, or
-/// both write to the same partition.
+/// Whether two requests can be executed together: both write to the same partition, or both are gets, short scans or counts
+/// of the same partition with the same options.
 pub fn alike(one: &op::Request, other: &op::Request) -> bool {
     let (Some(route), Some(other_route)) = (&one.route, &other.route) else { return false };
     let (Some(op), Some(other_op)) = (&one.op, &other.op) else { return false };
@@ -238,8 +242,24 @@ pub fn alike(one: &op::Request, other: &op::Request) -> bool {
         && match (op, other_op) {
             // A reservation waits for long.
             (Op::Get(get), Op::Get(other)) => get.options == other.options && !op.reserves(),
+            (Op::Count(count), Op::Count(other)) => count.options == other.options,
+            (Op::Scan(scan), Op::Scan(other)) => {
+                scan.options == other.options && short_range_rows(op).is_some() && short_range_rows(other_op).is_some()
+            }
             (op, other) => op.is_write() && other.is_write() && !names_leases(op) && !names_leases(other),
         }
+}
+
+/// The most rows in the answer, if this is a count or a scan that is short enough to share a bundle.
+#[inline]
+pub fn short_range_rows(op: &Op) -> Option<usize> {
+    match op {
+        Op::Count(_) => Some(0),
+        Op::Scan(scan) if scan.since.is_none() => {
+            Some(query::page_rows(scan)).filter(|rows| *rows <= SHORT_SCAN_ROWS_MAX)
+        }
+        _ => None,
+    }
 }
 
 /// Whether a request with this operation can change rows.
@@ -285,6 +305,9 @@ impl Call<'_> {
         if let Some(Op::Get(_)) = first {
             return self.gets(requests).await;
         }
+        if let Some(Op::Scan(_) | Op::Count(_)) = first {
+            return Box::pin(self.range_reads(requests)).await;
+        }
         if let Some(op) = first.filter(|op| names_leases(op) && !self.is_etcd)
             && let Err(error) = self.check_leases(op).await
         {
@@ -301,7 +324,7 @@ impl Call<'_> {
         vec![Box::pin(self.other(requests.remove(0))).await]
     }
 
-    /// Executes a read that is not a get.
+    /// Executes a read that shares no bundle.
     async fn other(&self, request: op::Request) -> Result<Answer, Error> {
         let tokens = convert::tokens_of(request.route.and_then(|route| route.tokens));
         match request.op.ok_or_else(op::unknown)? {
@@ -314,10 +337,8 @@ impl Call<'_> {
             Op::BatchGet(get) => self.batch_get(get).await.map(Answer::BatchGet),
             // Boxed, because it waits for long, and the state of the others would wait with it.
             Op::Watch(watch) => Box::pin(self.changes(watch, tokens)).await.map(Answer::Scan),
-            Op::Scan(scan) => self.scan(scan, tokens).await.map(Answer::Scan),
             Op::Snapshot(_) => Err(Error::field("route", "a snapshot is not for one partition")),
-            Op::Count(count) => self.count(count, tokens).await.map(Answer::Count),
-            // Gets, writes and sessions do not come here.
+            // Gets, scans, counts, writes and sessions do not come here.
             op => Err(Error::new(Reason::Internal, format!("replicas cannot execute {}", op.facts().method))),
         }
     }

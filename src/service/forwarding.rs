@@ -4,14 +4,14 @@
 //! to find the partitions, and asks their leaders or nearest replicas. [`Forwarder`] carries these requests: as frames between nodes, and
 //! not as gRPC calls. On the other node, `responder` answers them.
 //!
-//! Requests for single rows go through the [`collector`], whether they are for this node or for another. It lies below the
+//! Single rows, short scans and counts go through the [`collector`], whether they are for this node or for another. It lies below the
 //! router, so each request keeps its own session, attempts and errors.
 //!
 //! [`Router`]: meridian_client::Router
 
 use super::{
     collector::{self, Bundle, Collector, Joining},
-    executor::{self, Executor, alike},
+    executor::{self, Executor, alike, short_range_rows},
 };
 use bytes::Bytes;
 use futures_util::FutureExt as _;
@@ -149,17 +149,19 @@ impl Forwarder {
     /// Whether a request can share a bundle with others. The spans of a traced one need its own task.
     fn may_collect(&self, to: NodeId, op: &Op) -> bool {
         let node = &self.executor.node;
+        let level = if op.key().is_some() { Level::FOURTH } else { Level::SIXTH };
         // Without room, a small answer would wait behind a large one.
         let may_go_there =
-            node.response_budget().has_room() && (to == node.id() || node.feature_level().is_at_least(Level::FOURTH));
+            node.response_budget().has_room() && (to == node.id() || node.feature_level().is_at_least(level));
         let has_own_token = op.options().is_some_and(|options| !options.session_token.is_empty());
-        may_go_there && is_single(op) && !has_own_token && !Span::is_traced()
+        may_go_there && is_short(op) && !has_own_token && !Span::is_traced()
     }
 
     fn collect(&self, to: NodeId, route: v1::Route, op: &Op, deadline: Instant) -> collector::Answer<op::Reply> {
         let request = op::Request { id: 0, deadline_ms: 0, route: Some(route), op: Some(op.clone()) };
         let is_here = to == self.executor.node.id();
-        let bytes = if is_here { 0 } else { request.encoded_len() };
+        let sent_bytes = if is_here { 0 } else { request.encoded_len() };
+        let bytes = sent_bytes + short_range_rows(op).unwrap_or(0) * collector::ASKED_ROW_BYTES;
         let joining = Joining { request, bytes, deadline, is_write: op.is_write() };
         self.collector.join((to, route.partition), joining, waits_alike, || {
             let executor = self.executor.clone();
@@ -232,9 +234,9 @@ impl Forwarder {
     }
 }
 
-/// Whether an operation is for one row, and waits for nothing that others of its kind do not wait for.
-pub(super) fn is_single(op: &Op) -> bool {
-    op.key().is_some() && !op.reserves() && op.leases().next().is_none()
+/// Whether an operation is for one row or a few, and waits for nothing that others of its kind do not wait for.
+pub(super) fn is_short(op: &Op) -> bool {
+    op.key().is_some() && !op.reserves() && op.leases().next().is_none() || short_range_rows(op).is_some()
 }
 
 /// Whether two requests can share a bundle. A write with a time to live can have to wait for the clock of the node.

@@ -2,7 +2,7 @@
 //!
 //! This is for the CPU's caches. Scans that waited for the same leadership check continue at the same moment. If all of
 //! them packed their pages at once, the first page would have left the caches before it is sent, and each page would
-//! need memory that is not in the caches yet.
+//! need memory that is not in the caches yet. Small pages take no turn.
 //!
 //! While several scans wait for their turn, a new scan does not begin its leadership check yet ([`Pages::few_wait`]).
 //! The scans that arrive in the meantime then share one check. This delays no page, because the new scan would have to

@@ -393,7 +393,7 @@ impl Service for ForwardedBundles {
         let is_bundle = |requests: &Vec<op::Request>| {
             requests.first().is_some_and(|first| {
                 let fits = |request: &op::Request| {
-                    alike(first, request) && request.op.as_ref().is_some_and(forwarding::is_single)
+                    alike(first, request) && request.op.as_ref().is_some_and(forwarding::is_short)
                 };
                 requests.iter().all(fits)
             })
@@ -404,9 +404,10 @@ impl Service for ForwardedBundles {
         env::spawn(async move {
             let (mut items, not_traced) = (Items::default(), Span::of_node("", ""));
             not_traced.run(responder.reply_alike(&mut requests, Instant::now(), |answer| items.push(answer))).await;
-            let answers = items.finish(|written| responder.node().response_budget().count(written));
-            // Only pages have further pieces.
-            reply.send(answers.into_iter().next().unwrap_or_default());
+            let mut pieces = items.finish(|written| written);
+            // Only large pages are pieces of their own.
+            let answers = if pieces.len() == 1 { pieces.remove(0) } else { pieces.concat().into() };
+            reply.send(responder.node().response_budget().count(answers));
         });
     }
 }

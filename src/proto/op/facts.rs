@@ -53,7 +53,7 @@ pub enum Rows<'a> {
     Many(&'a [Bytes]),
     /// The rows of these writes.
     Items(&'a [v1::BatchItem]),
-    /// The rows in the range, or those with the prefix if that is not empty.
+    /// The rows in the range whose keys have the prefix.
     Range(&'a Option<v1::KeyRange>, &'a [u8]),
     /// All rows of these keyspaces.
     Keyspaces(&'a [String]),
@@ -77,8 +77,8 @@ pub struct Touch<'a> {
 pub enum Keys<'a> {
     /// One key.
     One(&'a [u8]),
-    /// All keys with this prefix.
-    Prefix(&'a [u8]),
+    /// The keys with this prefix that lie in the range, if there is one.
+    Prefix(&'a [u8], Option<&'a v1::KeyRange>),
     /// The keys in this range. `None`: all keys.
     Range(Option<&'a v1::KeyRange>),
 }
@@ -155,7 +155,7 @@ impl Op {
     /// The first keys that the operation touches and for which `is_wanted` is true.
     ///
     /// `is_routed`: the request names its partition. The replica then reads the rows of a transaction without writes in its
-    /// own keyspace, and a prefix only narrows the range. So does this function. Empty items touch nothing: the replica refuses them.
+    /// own keyspace. So does this function. Empty items touch nothing: the replica refuses them.
     pub fn find_touch(&self, is_routed: bool, is_wanted: impl Fn(&Touch<'_>) -> bool) -> Option<Touch<'_>> {
         let (Facts { keyspace, rows, .. }, is_write) = (self.facts(), self.is_write());
         let wanted = |keyspace, keys, is_write| Some(Touch { keyspace, keys, is_write }).filter(&is_wanted);
@@ -166,10 +166,8 @@ impl Op {
             Rows::One(key) => own(Keys::One(key)),
             Rows::Many(keys) => keys.iter().find_map(|key| own(Keys::One(key))),
             Rows::Items(items) => items.iter().find_map(|item| own(Keys::One(key_of_item(item)?))),
-            Rows::Range(range, prefix) if prefix.is_empty() || is_routed && range.is_some() => {
-                own(Keys::Range(range.as_ref()))
-            }
-            Rows::Range(_, prefix) => own(Keys::Prefix(prefix)),
+            Rows::Range(range, []) => own(Keys::Range(range.as_ref())),
+            Rows::Range(range, prefix) => own(Keys::Prefix(prefix, range.as_ref())),
             Rows::Keyspaces(names) => {
                 names.iter().find_map(|name| wanted(keyspace_name(name), Keys::Range(None), is_write))
             }

@@ -35,7 +35,8 @@ fn touched(op: &Op, is_routed: bool) -> Vec<String> {
     op.find_touch(is_routed, |Touch { keyspace, keys, is_write }| {
         let keys = match keys {
             Keys::One(key) => key.escape_ascii().to_string(),
-            Keys::Prefix(prefix) => format!("{}*", prefix.escape_ascii()),
+            Keys::Prefix(prefix, Some(_)) => format!("{}* in range", prefix.escape_ascii()),
+            Keys::Prefix(prefix, None) => format!("{}*", prefix.escape_ascii()),
             Keys::Range(_) => "range".to_owned(),
         };
         all.borrow_mut().push(format!("{} {keyspace}/{keys}", if *is_write { "write" } else { "read" }));
@@ -116,11 +117,11 @@ fn a_transaction_touches_its_own_rows_and_nothing_travels_beside_it() {
 }
 
 #[test]
-fn a_request_that_names_its_partition_touches_its_range_or_else_its_prefix() {
+fn a_request_touches_the_keys_of_its_range_that_have_its_prefix() {
     let op = |range| Op::Watch(Watch { prefix: "eu".into(), range, ..Default::default() });
     assert_eq!(touched(&op(None), false), ["read default/eu*"]);
     assert_eq!(touched(&op(None), true), ["read default/eu*"]);
-    assert_eq!(touched(&op(Some(v1::KeyRange::default())), true), ["read default/range"]);
+    assert_eq!(touched(&op(Some(v1::KeyRange::default())), true), ["read default/eu* in range"]);
 }
 
 #[test]

@@ -102,7 +102,7 @@ fn op() -> impl Strategy<Value = Op> {
 }
 
 /// The keys that a request reads or writes, found by trying all.
-fn touched(op: &Op, is_routed: bool) -> Vec<Bytes> {
+fn touched(op: &Op) -> Vec<Bytes> {
     let in_range = |range: &Option<v1::KeyRange>, prefix: &Bytes| {
         let range = range.clone().unwrap_or_default();
         let above = |key: &Bytes, bound: &v1::Bound| *key > bound.key || (bound.inclusive && *key == bound.key);
@@ -111,8 +111,7 @@ fn touched(op: &Op, is_routed: bool) -> Vec<Bytes> {
             range.lower.as_ref().is_none_or(|bound| above(key, bound))
                 && range.upper.as_ref().is_none_or(|bound| below(key, bound))
         };
-        let ignores_range = !is_routed && !prefix.is_empty();
-        universe().into_iter().filter(|key| key.starts_with(prefix) && (ignores_range || is_in(key))).collect()
+        universe().into_iter().filter(|key| key.starts_with(prefix) && is_in(key)).collect()
     };
     match op {
         Op::Get(get) => vec![get.key.clone()],
@@ -145,7 +144,7 @@ proptest! {
         let grants = grants.into_iter().map(|(right, keyspace, prefix)| Grant { right, keyspace: keyspace.to_owned(), prefix, end: None });
         let shop = account(grants.collect());
         let needed = if is_write(Some(&op)) { Right::Write } else { Right::Read } as i32;
-        let lies_within = touched(&op, is_routed).iter().all(|key| {
+        let lies_within = touched(&op).iter().all(|key| {
             let covers = |grant: &Grant| grant.right >= needed && grant.keyspace != "y" && key.starts_with(&grant.prefix);
             shop.user.grants.iter().any(covers)
         });

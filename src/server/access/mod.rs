@@ -514,7 +514,10 @@ fn lacks<'a>(account: &Account, op: &'a Op, is_routed: bool) -> Option<(Right, &
     let is_denied = |touch: &Touch<'_>| {
         let keys = match touch.keys {
             op::Keys::One(key) => Keys::One(key),
-            op::Keys::Prefix(prefix) => Keys::Range(Span::prefix(&bytes::Bytes::copy_from_slice(prefix))),
+            op::Keys::Prefix(prefix, range) => {
+                let bounds = range.map_or_else(Span::all, query::span_of_range);
+                Keys::Range(bounds.intersect(&Span::prefix(&bytes::Bytes::copy_from_slice(prefix))))
+            }
             op::Keys::Range(range) => Keys::Range(range.map_or_else(Span::all, query::span_of_range)),
         };
         !sees(touch.keyspace) || !account.user.may(right(touch.is_write), touch.keyspace, &keys)

@@ -7,7 +7,11 @@ use meridian_proto::{
     op::{self, Op},
     plain,
 };
-use meridian_service::{executor::alike, writes::across::is_across};
+use meridian_service::{
+    collector::BUNDLE_ROWS,
+    executor::{alike, short_range_rows},
+    writes::across::is_across,
+};
 use meridian_telemetry::traces::{self, Span};
 use prost::{DecodeError, Message as _};
 use std::collections::BTreeMap;
@@ -29,9 +33,10 @@ pub(super) fn client_spans(message: &Requests) -> ClientSpans {
         .collect()
 }
 
-/// Whether the node finds the partition of this request for one row.
-fn is_unrouted_row(request: &op::Request) -> bool {
-    request.route.is_none() && request.op.as_ref().is_some_and(|op| op.key().is_some() && !op.waits_for_lock())
+/// Whether the node finds the partition of this request for one row or a few.
+fn is_short_and_unrouted(request: &op::Request) -> bool {
+    let is_short = |op: &Op| op.key().is_some() && !op.waits_for_lock() || short_range_rows(op).is_some();
+    request.route.is_none() && request.op.as_ref().is_some_and(is_short)
 }
 
 /// Whether this is a request that waits for changes or for a lock. It is always alone.
@@ -53,7 +58,8 @@ pub(super) fn bundles(
     let mut bundles: Vec<Vec<op::Request>> = Vec::new();
     let all_bytes = message.encoded_len();
     let mut alone = Vec::new();
-    let mut partitions = Vec::new();
+    // The partition of each bundle, and the rows that its scans ask for.
+    let mut loads: Vec<(Option<u64>, usize)> = Vec::new();
     for part in message.parts() {
         let part = part?;
         let bytes = part.remaining();
@@ -63,11 +69,17 @@ pub(super) fn bundles(
             continue;
         }
         let partition = request.route.map(|route| route.partition);
-        let fits = |first: &op::Request| alike(first, &request) || is_unrouted_row(first) && is_unrouted_row(&request);
-        let open = bundles.iter_mut().zip(&partitions).rev().take(BUNDLES_LOOKED_AT_MAX);
-        let mut open = open.filter(|(_, of_bundle)| **of_bundle == partition).map(|(bundle, _)| bundle);
-        match open.find(|bundle| bundle.len() < bundle_max && fits(&bundle[0])) {
-            Some(bundle) => bundle.push(request),
+        let fits = |first: &op::Request| {
+            alike(first, &request) || is_short_and_unrouted(first) && is_short_and_unrouted(&request)
+        };
+        let rows = request.op.as_ref().and_then(short_range_rows).unwrap_or(0);
+        let open = bundles.iter_mut().zip(&mut loads).rev().take(BUNDLES_LOOKED_AT_MAX);
+        let mut open = open.filter(|(_, (of_bundle, asked))| *of_bundle == partition && *asked < BUNDLE_ROWS);
+        match open.find(|(bundle, _)| bundle.len() < bundle_max && fits(&bundle[0])) {
+            Some((bundle, (_, asked))) => {
+                bundle.push(request);
+                *asked += rows;
+            }
             None => {
                 // Allocates once if all requests are alike and equally long. `bytes` is not 0 then, because a request
                 // that can be bundled has an operation. With many bundles, each gets less.
@@ -75,7 +87,7 @@ pub(super) fn bundles(
                 let mut bundle = Vec::with_capacity(room);
                 bundle.push(request);
                 bundles.push(bundle);
-                partitions.push(partition);
+                loads.push((partition, rows));
             }
         }
     }
@@ -151,5 +163,15 @@ mod tests {
                 .map(Vec::len)
                 .collect();
         assert_eq!(sizes, [BUNDLE_MAX, 1]);
+    }
+
+    #[test]
+    fn short_scans_share_bundles_up_to_a_number_of_rows_and_counts_have_their_own() {
+        let scan = |limit| Op::Scan(v1::ScanRequest { limit: Some(limit), ..Default::default() });
+        let ops = [vec![scan(256); 6], vec![Op::Count(Default::default()); 3], vec![scan(257); 2]].concat();
+        let requests: Vec<_> = (1..).zip(ops).map(|(id, op)| request(id, 1, op)).collect();
+        let message = Requests::of_pieces(Batch::of(&requests).into_pieces());
+        let bundles = bundles(message, BUNDLE_MAX, None, &ClientSpans::new()).unwrap();
+        assert_eq!(bundles.iter().map(Vec::len).collect::<Vec<_>>(), [4, 2, 3, 1, 1]);
     }
 }

@@ -23,7 +23,7 @@ use http::{Response, request::Parts};
 use http_body_util::BodyExt as _;
 use hyper::{HeaderMap, body::Incoming};
 use meridian_base::{
-    error::{Error, Outcome, Reason},
+    error::{Error, Reason},
     key::NodeId,
 };
 use meridian_proto::{
@@ -36,8 +36,11 @@ use meridian_service::responder::{patience, refuse_internal};
 use prost::{DecodeError, Message as _};
 use std::{sync::Arc, time::Duration};
 use tokio::time::{Instant, timeout_at};
-use tonic::{Status, Streaming, body::Body, codec::Codec as _};
+use tonic::{Status, Streaming, codec::Codec as _};
 use tonic_prost::ProstCodec;
+
+/// Copying rows of up to this many bytes into one message costs less than a stream of pieces.
+const COPIED_PAGE_BYTES_MAX: usize = 16 << 10;
 
 /// The service.
 #[derive(Clone)]
@@ -69,13 +72,20 @@ impl KvService {
         let damaged = |error: DecodeError| damaged(path, error);
         // All but plain operations are boxed, so that the future of a put or a get stays small.
         let streamed = match method {
-            Method::Op(name, decode) => match &mut decode(message).map_err(damaged)? {
-                Op::Scan(scan) => Box::pin(self.pages(sender, deadline, std::mem::take(scan), false)).await,
-                op => {
-                    let answer = self.answer(&sender, deadline, op).await?;
-                    return Ok(response::of_message(self.count_bytes(answer.to_response(name))));
+            Method::Op(name, decode) => {
+                let op = &mut decode(message).map_err(damaged)?;
+                let is_plain_scan = if let Op::Scan(scan) = op { !ask_for_packed(scan) } else { false };
+                match self.answer(&sender, deadline, op).await? {
+                    Answer::Scan(page) if page.packed_rows.len() > COPIED_PAGE_BYTES_MAX => {
+                        stream::response_of(future::ready(Ok(self.pieces(page, !is_plain_scan))).into_stream())
+                    }
+                    Answer::Scan(mut page) if is_plain_scan => {
+                        let rows = std::mem::take(&mut page.packed_rows);
+                        return Ok(response::of_message(self.count_bytes(frame::framed_after(&rows, &page))));
+                    }
+                    answer => return Ok(response::of_message(self.count_bytes(answer.to_response(name)))),
                 }
-            },
+            }
             Method::Lease => {
                 let request = v1::LeaseRequest::decode(message).map_err(damaged)?;
                 let reply =
@@ -83,8 +93,11 @@ impl KvService {
                 return Ok(response::of_message(frame::framed(&reply)));
             }
             Method::ScanStream => {
-                let scan = v1::ScanRequest::decode(message).map_err(damaged)?;
-                Box::pin(self.pages(sender, deadline, scan, true)).await
+                let mut scan = v1::ScanRequest::decode(message).map_err(damaged)?;
+                let is_packed = ask_for_packed(&mut scan);
+                let pages = self.every_page(sender, deadline, scan)?;
+                let service = self.clone();
+                stream::response_of(pages.map(move |page| page.map(|page| service.pieces(page, is_packed))))
             }
             Method::WatchRows => {
                 let request = v1::WatchRowsRequest::decode(message).map_err(damaged)?;
@@ -121,26 +134,9 @@ impl KvService {
         }
     }
 
-    /// Answers a scan with one page, or with all pages. The rows are sent as the bytes that were packed for them, also
-    /// if the caller has not asked for packed rows: both forms of the message have the same bytes for a row.
-    async fn pages(&self, sender: Sender, deadline: Instant, mut scan: v1::ScanRequest, all: bool) -> Response<Body> {
-        let packed = std::mem::replace(&mut scan.packed, true);
-        let counts = self.clone();
-        let pieces = move |page: v1::ScanReply| match packed {
-            true => vec![counts.count_bytes(page.encode_to_vec().into())],
-            false => rows::plain_page(page),
-        };
-        if !all {
-            return match self.answer(&sender, deadline, &mut Op::Scan(scan)).await {
-                Ok(Answer::Scan(page)) => stream::response_of(future::ready(Ok(pieces(page))).into_stream()),
-                Ok(_) => unexpected().into_http(),
-                Err(status) => status.into_http(),
-            };
-        }
-        match self.every_page(sender, deadline, scan) {
-            Ok(pages) => stream::response_of(pages.map(move |page| page.map(&pieces))),
-            Err(status) => status.into_http(),
-        }
+    /// The bytes of a page with packed rows, in the form that the caller has asked for.
+    fn pieces(&self, page: v1::ScanReply, is_packed: bool) -> Vec<Bytes> {
+        if is_packed { vec![self.count_bytes(page.encode_to_vec().into())] } else { rows::plain_page(page) }
     }
 
     /// All pages of a scan. The stream ends when the sender loses the right to read them.
@@ -210,10 +206,10 @@ pub(crate) fn deadline_passed() -> Error {
     Error::new(Reason::DeadlineExceeded, "the deadline passed before there was an answer")
 }
 
-/// The error for an answer that does not belong to its request.
-fn unexpected() -> Status {
-    let error = Error::new(Reason::Internal, "the answer is not of the kind that was asked for");
-    status_of(&error.outcome(Outcome::Unknown))
+/// Makes a scan ask for packed rows, and returns whether its caller did. Both forms of a page have the same bytes for a row,
+/// so the rows are sent as they were packed.
+const fn ask_for_packed(scan: &mut v1::ScanRequest) -> bool {
+    std::mem::replace(&mut scan.packed, true)
 }
 
 /// The method `Pipeline` of [`KvService`], as a route of its own. Its answers are sent as the bytes that were written

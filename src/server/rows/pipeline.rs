@@ -4,7 +4,7 @@
 //! a bundle and are executed together. They share one task, one check that the leader still leads (reads) or one place
 //! in the partition's queue (writes), and one message for their answers. So each further request costs little more than
 //! the work on its row. A bundle that does not have to wait for anything is answered at once, without a task.
-//! Requests for single rows that have no route share a task, too; the node's collector makes their bundles.
+//! Requests for single rows and short ranges that have no route share a task, too; the node's collector makes their bundles.
 //!
 //! Invariants:
 //! * each request gets one answer, with its own id and its own error;

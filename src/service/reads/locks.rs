@@ -86,8 +86,8 @@ impl ReadLocks<'_> {
         store.writer(keys, self.until(store)).map_or(Ok(()), |lock| Err(NoRows::Locked(Box::new(lock))))
     }
 
-    /// Turns to the next get of a bundle. That one has not waited yet, so it holds back no transaction.
-    pub(crate) fn next_get(&mut self) {
+    /// Turns to the next read of a bundle. That one has not waited yet, so it holds back no transaction.
+    pub(crate) fn next_read(&mut self) {
         self.has_waited = false;
     }
 

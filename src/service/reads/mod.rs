@@ -6,6 +6,7 @@
 pub(crate) mod locks;
 pub(crate) mod polls;
 mod queues;
+mod range_read;
 pub(crate) mod scans;
 
 use super::{
@@ -111,7 +112,7 @@ impl Call<'_> {
         let (mut infos, mut bytes) = (BTreeMap::new(), 0);
         for (at, (key, row)) in keys.iter().zip(rows).enumerate() {
             let (Ok(key), Some(row)) = (key, row) else { continue };
-            locks.next_get();
+            locks.next_read();
             while bytes < SLICE_BYTES && locks.wait_if_locked(row).await {
                 let (found, info) = self.read_store(point, |store| look_up_one(store, point.at, locks, key, u64::MAX));
                 *row = found.map(|found| found.expect("no row is too large"));

@@ -228,6 +228,30 @@ fn denied<T: std::fmt::Debug>(answer: Result<T, Error>) -> Error {
 }
 
 #[tokio::test(start_paused = true)]
+async fn ranks_pages_and_folders_need_a_grant_for_the_keys_in_both_prefix_and_range() {
+    let _time = virtual_time();
+    let closed = Closed::start(1).await;
+    for key in ["t/asia/1", "t/eu/1", "t/eu/2", "t/us/1"] {
+        closed.admin.keyspace("default").put(key, "v").await.unwrap();
+    }
+    let token = closed.add("reader", &[(Right::Read, "default", "t/eu/")]).await;
+    let rows = closed.client().token(&token).connect().await.unwrap().keyspace("default");
+    denied(rows.scan_prefix("t/").offset(1).limit(1).await);
+    denied(rows.scan_prefix("t/").delimiter("/").keys_only().await);
+    denied(rows.count(.."t/eu/2").prefix("t/").await);
+    assert_eq!(rows.count(.."t/eu/2").prefix("t/eu/").await.unwrap(), 1);
+    assert_eq!(rows.scan("t/eu/".."t/eu0").prefix("t/").delimiter("/").keys_only().await.unwrap()[0].key, "t/eu/");
+    let mut node = KvClient::new(closed.channel(0).await);
+    for (prefix, end, want) in [("t/", "t/eu0", Ok(1)), ("t/eu/", "z", Ok(1)), ("t/", "z", Err(Code::PermissionDenied))]
+    {
+        let range = crate::support::between((b"t/eu/", true), (end.as_bytes(), false));
+        let scan = v1::ScanRequest { prefix: prefix.into(), range, offset: 1, ..Default::default() };
+        let page = node.scan(with(&token, scan)).await.map_err(|status| status.code());
+        assert_eq!(page.map(|page| page.into_inner().rows.len()), want, "{prefix} {end}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn users_reach_only_the_rows_of_their_grants() {
     let _time = virtual_time();
     let closed = Closed::start(1).await;

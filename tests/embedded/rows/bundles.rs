@@ -1,6 +1,6 @@
 //! Requests that arrive on their own share bundles, and each still gets its own answer.
 
-use crate::support::{Cluster, get, increment, put, reason, virtual_time};
+use crate::support::{Cluster, get, increment, put, reason, text, virtual_time};
 use futures_util::future::join_all;
 use meridian::{
     error::Reason,
@@ -59,5 +59,38 @@ async fn a_pipeline_without_routes_gets_more_rows_than_fit_into_one_message() {
         }
         answered.sort_unstable();
         assert_eq!(answered, Vec::from_iter(0..ROWS));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn bundled_scans_and_counts_get_their_own_answers_and_errors_whatever_their_size() {
+    let _time = virtual_time();
+    let cluster = Cluster::start(3, 3).await;
+    let value_of = |n: usize| format!("{n:02}").repeat([1, 3_000, 150_000][n % 3]);
+    let prefix = |n: usize| format!("{n:02}/");
+    for n in 0..24 {
+        cluster.kv(0).await.put(put("default", &prefix(n), &value_of(n))).await.unwrap();
+    }
+    let scan = |n, limit| v1::ScanRequest { prefix: prefix(n).into(), limit: Some(limit), ..Default::default() };
+    let connections = join_all((0..3).map(|node| cluster.kv(node))).await;
+    let call = async |n: usize| {
+        let mut kv = connections[n / 24].clone();
+        let page = kv.scan(scan(n % 24, 2)).await.unwrap().into_inner();
+        assert!(page.rows.len() == 1 && page.rows[0].value == value_of(n % 24), "{n}");
+        let count = v1::CountRequest { prefix: (n % 4).to_string().into(), ..Default::default() };
+        assert_eq!(kv.count(count).await.unwrap().into_inner().count, [10, 10, 4, 0][n % 4]);
+    };
+    join_all((0..72).map(call)).await;
+
+    // Every fifth has the limit 0.
+    let scans: Vec<_> = (0..24).map(|n| request::Op::Scan(scan(n, n as u64 % 5))).collect();
+    let partition = cluster.led("default").await;
+    let answers = cluster.pipe(cluster.index_of(partition.leader)).await.send_all(partition.id, scans).await;
+    for (n, answer) in answers.into_iter().enumerate() {
+        match answer {
+            Ok(reply::Result::Scan(page)) if n % 5 != 0 => assert_eq!(text(&page.rows[0].key), prefix(n)),
+            Err(error) if n % 5 == 0 => assert_eq!(error.field, "limit"),
+            other => panic!("{n}: {:?}", other.err()),
+        }
     }
 }

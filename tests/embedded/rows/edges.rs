@@ -129,7 +129,7 @@ async fn inverted_ranges_are_refused_and_equal_or_empty_ones_are_empty() {
         }
     }
     let both = v1::ScanRequest { prefix: "b".into(), ..scan("", between((b"a", true), (b"b", true))) };
-    assert_eq!(reason(kv.scan(both).await), Reason::InvalidField, "a range or a prefix, not both");
+    assert_eq!(keys_of(&[kv.scan(both).await.unwrap().into_inner()]), ["b"]);
     let none = v1::ScanRequest { limit: Some(0), ..scan("", None) };
     assert_eq!(refusal(kv.scan(none).await).field, "limit");
     let many = v1::ScanRequest { page_rows: 10_001, ..scan("", None) };

@@ -162,8 +162,12 @@ async fn a_prefix_limits_deletions_and_reads_with_and_without_a_route() {
     }
     let delete = |prefix: &'static str| v1::DeleteRangeRequest { prefix: prefix.into(), ..Default::default() };
     assert_eq!(kv.delete_range(delete("tmp/")).await.unwrap().into_inner().deleted, 2);
-    let both = v1::DeleteRangeRequest { range: crate::support::between((b"a", true), (b"z", true)), ..delete("t") };
-    assert_eq!(refusal(kv.delete_range(both).await).field, "prefix");
+    let both = v1::DeleteRangeRequest { range: crate::support::between((b"a", true), (b"tm", true)), ..delete("t") };
+    assert_eq!(
+        kv.delete_range(both).await.unwrap().into_inner().deleted,
+        0,
+        "no key has the prefix and lies in the range"
+    );
     let routed = async |op: request::Op| {
         let attempt = async || {
             let partition = cluster.led("default").await;

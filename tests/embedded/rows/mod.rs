@@ -12,6 +12,7 @@ mod locks;
 pub(crate) mod ordered;
 mod overload;
 mod past;
+mod positions;
 mod ranges;
 mod reads;
 mod sessions;
