@@ -68,6 +68,8 @@ pub(crate) struct Metrics {
 impl Metrics {
     /// Records what nodes count on this thread. Call it before they start.
     pub(crate) fn of_this_test() -> Self {
+        // Otherwise the gauges that a process sets only once could go to the recorder of this test.
+        meridian::telemetry::install_metrics();
         let recorder = Box::leak(Box::new(PrometheusBuilder::new().build_recorder()));
         Self { recorder, _installed: metrics::set_default_local_recorder(recorder) }
     }
