@@ -85,7 +85,8 @@ impl Running {
         let is_refused = || async {
             let map = world.map().ok_or("no node has a map")?;
             let keyspace = map.keyspace_by_name(KEYSPACE).ok_or("the keyspace is missing")?;
-            let member = map.partitions_of(keyspace.id).find_map(|partition| partition.members.last());
+            let mut members = map.partitions_of(keyspace.id).flat_map(|partition| &partition.members);
+            let member = members.rfind(|member| world.life(member.node.0).is_some());
             *short.lock().unwrap() = member.map(|member| member.node.0);
             match send_put().await {
                 Err(error) if error.kind() == ErrorKind::MemoryFull => Ok(()),
