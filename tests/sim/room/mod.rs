@@ -104,7 +104,7 @@ impl Running {
             Some(past) => ended(past, "a keyspace with a history is filled and emptied", failures).await.flatten(),
             None => None,
         };
-        let may_give_way = self.disks.is_some();
+        let may_give_way = self.disks.is_some() || self.memory.is_some();
         if let Some(disks) = self.disks {
             disks.check(failures).await;
         }

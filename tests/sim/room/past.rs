@@ -82,7 +82,7 @@ async fn write(world: &World, value: Bytes) -> Option<u64> {
     }
 }
 
-/// Checks that the first value can be read. On small disks, the history `may_give_way`.
+/// Checks that the first value can be read. On small disks or with scarce memory, the history `may_give_way`.
 pub(super) async fn check(world: &World, at: u64, may_give_way: bool, failures: &Failures) {
     let merge_after = world.settings().sizing.map_or(0, |sizing| sizing.merge_after_ms);
     sleep(Duration::from_millis(merge_after) + MERGED_WITHIN).await;
