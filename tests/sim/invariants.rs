@@ -6,7 +6,7 @@
 //! * replicas that have applied the same log index have the same state, from the same log entry;
 //! * no version comes from the clock of a node that has started with a wrong one, unless it could not check that clock;
 //! * a node runs no replica that the map on its disk lacks, unless a split has made it;
-//! * no node finds damage before any was caused;
+//! * no node finds damage before any was caused, so a repair hides no bug;
 //! * maps with the same version are equal, and cover every keyspace without gap or overlap.
 
 use crate::{
@@ -126,8 +126,7 @@ fn look(world: &World, seen: &mut Seen, failures: &Failures) {
 }
 
 fn may_have_damage(world: &World) -> bool {
-    let is_caused = world.counts().keys().any(|name| name.starts_with("damage/") || name.starts_with("rotten/"));
-    is_caused || meridian_base::plant::is_any_planted()
+    world.counts().keys().any(|name| name.starts_with("damage/") || name.starts_with("rotten/"))
 }
 
 fn is_far_ahead(world: &World, time_ms: u64) -> bool {

@@ -272,9 +272,13 @@ fn provocation(bug: Bug) -> Provocation {
         ),
         Bug::PageBeyondBounds => new(10, &[Rows], &["divide"], routers_of_their_own, &["missing-row"]),
         Bug::ChildWithoutSessions => new(10, &[Counter], &["divide"], lost_frames, TWICE),
-        Bug::ChildForgotten => {
-            new(20, &[Register], &["divide", "power-loss"], cut_then_dark, &["liveness: ", "lost-", "stale-"])
-        }
+        Bug::ChildForgotten => new(
+            20,
+            &[Register],
+            &["divide", "power-loss"],
+            cut_then_dark,
+            &["false-alarm", "liveness: ", "lost-", "stale-"],
+        ),
         Bug::SealIgnoredAtRead => {
             new(10, &[Register], &[], merged_unheard, &["lost-write", "stale-read", "resurrected", "not-linearizable"])
         }
