@@ -249,7 +249,7 @@ async fn run_replica(
                 children::restart_parents(node).await;
             }
             replicas.remove(id);
-            return reopen_later(replicas, here.group()).await;
+            return reopen_later(replicas, here.group(), || replicas.put_back(&here)).await;
         }
         return initialize_if_asked(node, partition, replica).await;
     }
@@ -296,8 +296,8 @@ async fn needs_parent(replicas: &Replicas, id: PartitionId, replica: Replica) ->
 
 /// Prepares a replica that has stopped, because of a failed snapshot, damage or a defect, to be opened again. Always
 /// returns an error, so that this happens after a pause.
-async fn reopen_later<M: Machine>(replicas: &Replicas, group: &Group<M>) -> Result<(), Error> {
-    let stopped = replicas.shut_down(group).await;
+async fn reopen_later<M: Machine>(replicas: &Replicas, group: &Group<M>, put_back: impl FnOnce()) -> Result<(), Error> {
+    let stopped = replicas.shut_down(group).await.inspect_err(|_| put_back());
     stopped.map_err(|error| Error::new(Reason::Corrupt, raft::OpenError::Log(error).to_string()))?;
     Err(Error::new(Reason::Internal, "it has stopped"))
 }
@@ -319,7 +319,7 @@ pub(super) async fn open_driver(node: &Arc<Node>, replica: Replica) -> Result<Gr
     if let Some(group) = replicas.driver().filter(|group| group.replica() == replica) {
         if group.is_stopping() {
             replicas.remove(DRIVER);
-            reopen_later(replicas, &group).await?;
+            reopen_later(replicas, &group, || replicas.set_driver(group.clone())).await?;
         }
         return Ok(group);
     }

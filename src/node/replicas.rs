@@ -171,8 +171,13 @@ impl Replicas {
         self.partitions.write().remove(&id)
     }
 
+    /// Undoes [`Self::remove`].
+    pub(super) fn put_back(&self, partition: &Arc<Partition>) {
+        self.partitions.write().insert(partition.id, Arc::clone(partition));
+    }
+
     /// Stops a replica that is out of service, and reads again what the log contains of it, so that it can be opened
-    /// again.
+    /// again. After an error, the caller must put it back. Otherwise it would pass for a new one, and open without its vote and log.
     pub(super) async fn shut_down<M: Machine>(&self, group: &Group<M>) -> io::Result<()> {
         group.shutdown().await;
         group.any().until_stored().await?;

@@ -201,7 +201,7 @@ pub(crate) async fn rebuild_replica(
     let replicas = &node.replicas;
     let io = |error: std::io::Error| Error::new(Reason::Corrupt, format!("{from} of {id}: {error}"));
     if let Some(running) = replicas.remove(id) {
-        replicas.shut_down(running.group()).await.map_err(io)?;
+        replicas.shut_down(running.group()).await.inspect_err(|_| replicas.put_back(&running)).map_err(io)?;
     }
     if !replicas.has_voted(id, replica.id) {
         let found = replicas.recovered(id, from).unwrap_or_default();
