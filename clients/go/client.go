@@ -10,7 +10,7 @@
 //
 // Keys are strings of any bytes. In a keyspace of integers, [IntKey] makes them.
 //
-// A client sends writes straight to the leaders of their rows, and reads to the leader or to the nearest node. All other
+// A client sends writes straight to the leaders of their rows, and reads to the leader or to the nearest replicas. All other
 // requests, and all retries, go to its home node, which finds their partitions. It leaves a node that is dead, frozen or
 // disconnected, and retries each call until its deadline. A retried write is applied once. So an [Error] is final.
 // Concurrent calls have no order.
@@ -65,7 +65,6 @@ func Connect(ctx context.Context, addresses []string, options ...Option) (*Clien
 		c.Close()
 		return nil, err
 	}
-	c.nearest.refresh()
 	return c, nil
 }
 

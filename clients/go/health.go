@@ -58,8 +58,10 @@ func (l *link) askForPing() {
 	}
 }
 
+func (l *link) leastRoundTrip() time.Duration { return time.Duration(l.roundTrip.Load()) }
+
 // roundTrips returns the time of three round trips.
-func (l *link) roundTrips() time.Duration { return 3 * time.Duration(l.roundTrip.Load()) }
+func (l *link) roundTrips() time.Duration { return 3 * l.leastRoundTrip() }
 
 func (l *link) monitor() {
 	h := health{usedAt: time.Now()}

@@ -1,12 +1,8 @@
 package meridian
 
 import (
-	"bytes"
+	"cmp"
 	"context"
-	"crypto/sha256"
-	"maps"
-	"slices"
-	"sort"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -16,7 +12,7 @@ import (
 )
 
 const (
-	keyspacesMax, peersMax = 1024, 64
+	keyspacesMax, peersMax = 1024, 256
 	// The pause after a fetch of leaders, or after a link to one has ended. It doubles with each failure.
 	leaderPauseMin, leaderPauseMax = time.Second, time.Minute
 )
@@ -31,109 +27,71 @@ type leaders struct {
 	peers     map[string]*peer
 }
 
-// leaderList has the leaders of one keyspace.
+// leaderList fetches the table of one keyspace.
 type leaderList struct {
 	client   *Client
 	keyspace string
-	// Nil until the first fetch has succeeded.
-	known      atomic.Pointer[pb.ListLeadersReply]
-	partitions atomic.Pointer[pb.ListPartitionsReply]
-	// The number of further reads of ranges that name no partition, if it is positive.
-	unroutedReads atomic.Int32
+	table    atomic.Pointer[table]
+	// If it is positive, this many further eventual gets expect an absent row.
+	waryGets atomic.Int32
 	// Set during a fetch and the pause after it. Only that goroutine uses `pause`.
 	isBusy atomic.Bool
 	pause  time.Duration
 }
 
-// peer is a node that leads some rows, or is near.
+// peer is a node that has some rows, or is near.
 type peer struct {
 	link atomic.Pointer[link]
 	// Gets a signal when a call has found no link.
 	wanted chan struct{}
 }
 
-// route is the way of one request. The zero value leads home.
-type route struct {
-	// Nil: the home link.
-	link *link
-	list *leaderList
-	node uint64
-	// The target of the link, if that leads to `node`.
-	target string
-	// The partition of the row, if the link leads to `node`. Otherwise 0.
-	partition uint64
-}
-
 func newLeaders(c *Client) *leaders {
 	return &leaders{client: c, keyspaces: map[string]*leaderList{}, peers: map[string]*peer{}}
 }
 
-func (ls *leaders) route(keyspace string, key []byte) route {
+// table returns nil until the first fetch has ended, and if the client uses one connection.
+func (ls *leaders) table(keyspace string) *table {
 	if ls.client.settings.isOneConnection {
-		return route{}
+		return nil
 	}
 	list := ls.list(keyspace)
-	known := list.known.Load()
-	if known.GetHashed() {
-		hash := sha256.Sum256(key)
-		key = hash[:8]
-	}
-	partition := containing(list.partitions.Load().GetPartitions(), key).GetId()
-	return ls.routeTo(list, known, containing(known.GetRanges(), key).GetNode(), partition)
-}
-
-// edge says where the read of a range begins.
-type edge int
-
-const (
-	lowerEdge edge = iota
-	upperEdge
-	// Only nodes read page tokens.
-	unknownEdge
-)
-
-// rangeRoute returns the way to the leader of the first rows of a read. It leads home if they may have several leaders.
-func (ls *leaders) rangeRoute(keyspace string, keys *pb.KeyRange, begin edge) route {
-	if ls.client.settings.isOneConnection {
-		return route{}
-	}
-	list := ls.list(keyspace)
-	known := list.known.Load()
-	if known.GetHashed() {
-		// Each partition has rows of each range.
-		keys = nil
-		begin = unknownEdge
-	}
-	leader := atEdge(known.GetRanges(), keys, begin)
-	if begin == unknownEdge && leader != atEdge(known.GetRanges(), keys, upperEdge) {
-		return route{}
-	}
-	return ls.routeTo(list, known, leader.GetNode(), 0)
-}
-
-func (ls *leaders) routeTo(list *leaderList, known *pb.ListLeadersReply, node, partition uint64) route {
-	way := route{list: list, node: node}
-	if node == 0 {
+	t := list.table.Load()
+	if t == nil || len(t.parts) == 0 {
 		list.refresh()
-		return way
 	}
-	address := known.Addresses[way.node]
-	if home := ls.client.nodes.current.Load(); address == home.address || address == home.target {
-		way.target = home.target
-		way.partition = partition
-	} else if l, hasFailed := ls.linkTo(address); l != nil {
-		way.link = l
-		way.target = l.target
-		way.partition = partition
-	} else if hasFailed {
-		// The node may lead no more.
-		way.list.refresh()
-	}
-	return way
+	return t
 }
 
-// linkTo returns the link to a peer if it is up. Otherwise it asks for a dial, and reports whether a link has failed.
+// route returns the way to the leader of a row.
+func (ls *leaders) route(keyspace string, key []byte) route {
+	return ls.routeTo(ls.table(keyspace).partOf(key))
+}
+
+// routeTo returns the way to the leader of a partition, which may be nil.
+func (ls *leaders) routeTo(p *part) route {
+	if p == nil {
+		return route{}
+	} else if p.leader == "" {
+		p.table.list.refresh()
+		return route{}
+	}
+	l, hasFailed := ls.linkTo(p.leader)
+	if hasFailed {
+		// The node may lead no more.
+		p.table.list.refresh()
+	}
+	return route{link: l, part: p, leader: p.led.Node, hasReplica: l != nil}
+}
+
+// linkTo returns the link to a node if it is up. Otherwise it asks for a dial, and reports whether a link has failed.
 func (ls *leaders) linkTo(address string) (_ *link, hasFailed bool) {
+	if home := ls.client.nodes.current.Load(); home.leadsTo(address) {
+		if home.isUsable() {
+			return home, false
+		}
+		return nil, true
+	}
 	p := ls.peer(address)
 	if p == nil {
 		return nil, false
@@ -145,48 +103,17 @@ func (ls *leaders) linkTo(address string) (_ *link, hasFailed bool) {
 	return nil, notify(p.wanted) && l != nil
 }
 
-// addresses returns those of the peers.
-func (ls *leaders) addresses() []string {
+// openLink returns the link to a node if it is up, and dials nothing.
+func (ls *leaders) openLink(address string) *link {
+	if home := ls.client.nodes.current.Load(); home.leadsTo(address) && home.isUsable() {
+		return home
+	}
 	ls.mu.RLock()
 	defer ls.mu.RUnlock()
-	return slices.Collect(maps.Keys(ls.peers))
-}
-
-// confirm fetches the leaders again if another node has answered, or if the leader may have failed.
-func (r route) confirm(node uint64, err *Error) {
-	if r.node != 0 && (node != 0 && node != r.node || err != nil && err.blamesNode()) {
-		r.list.refresh()
+	if p := ls.peers[address]; p != nil && p.link.Load().isUsable() {
+		return p.link.Load()
 	}
-}
-
-// confirmRange is confirm for a read that several partitions may have answered.
-func (r route) confirmRange(reply *pb.Reply, err *Error) {
-	r.confirm(0, err)
-	reads := reply.GetScan().GetReads()
-	if count := reply.GetCount(); count != nil {
-		reads = count.Reads
-	}
-	// A former leader answers as a follower.
-	hasLed := func(read *pb.ReadInfo) bool { return read.Node == r.node && read.Role != pb.Role_ROLE_FOLLOWER }
-	if r.node != 0 && len(reads) > 0 && !slices.ContainsFunc(reads, hasLed) {
-		r.list.refresh()
-	}
-}
-
-// atEdge returns the range with the highest of some keys for upperEdge, and otherwise that with the lowest.
-func atEdge[R interface{ GetStart() []byte }](ranges []R, keys *pb.KeyRange, which edge) R {
-	if which != upperEdge || len(ranges) == 0 {
-		return containing(ranges, keys.GetLower().GetKey())
-	}
-	return ranges[sort.Search(len(ranges)-1, func(at int) bool { return isBeyond(ranges[at+1].GetStart(), keys.GetUpper()) })]
-}
-
-// containing returns the range with this position, or nil if there are none. The first begins with the lowest position.
-func containing[R interface{ GetStart() []byte }](ranges []R, position []byte) (found R) {
-	if len(ranges) == 0 {
-		return found
-	}
-	return ranges[sort.Search(len(ranges)-1, func(at int) bool { return bytes.Compare(position, ranges[at+1].GetStart()) < 0 })]
+	return nil
 }
 
 func (ls *leaders) list(keyspace string) *leaderList {
@@ -227,13 +154,17 @@ func (list *leaderList) fetch() {
 		if err != nil {
 			return err
 		}
-		list.known.Store(reply)
-		partitions, err := topology.ListPartitions(ctx, &pb.ListPartitionsRequest{Keyspace: list.keyspace})
-		list.partitions.Store(partitions)
+		// For this method, no name would mean all keyspaces.
+		partitions, err := topology.ListPartitions(ctx, &pb.ListPartitionsRequest{Keyspace: cmp.Or(list.keyspace, "default")})
+		if err == nil {
+			list.table.Store(newTable(list, reply, partitions))
+		}
 		return err
 	})
 	if err == nil || err.isBrief() {
 		list.pause = 0
+	} else {
+		list.table.Store(&table{list: list})
 	}
 	list.pause = min(max(2*list.pause, leaderPauseMin), leaderPauseMax)
 	sleep(ctx, list.pause)

@@ -52,11 +52,21 @@ type link struct {
 	hasOldToken atomic.Bool
 	// Whether the link gets no new calls.
 	isRetired atomic.Bool
+	// Whether a replica of the node has lately failed a weak read.
+	isSuspect atomic.Bool
+
+	// Held while a message is made and sent, and taken before `mu`. It guards the next two fields.
+	sending sync.Mutex
+	stream  grpc.ClientStream
+	buffer  []byte
 
 	mu sync.Mutex
 	// The attempts with ids above sentID are not sent yet.
 	lastID, sentID uint64
 	pending        map[uint64]*attempt
+	// Whether the last request was answered in a message of its own, and no other one waits. gRPC has then written all
+	// messages, so it takes the next one without blocking.
+	isIdle bool
 	// The number of pings and unary calls that wait for answers.
 	invoked int
 	// Whether a byte must come because something was sent, and `received` at that moment.
@@ -135,6 +145,8 @@ func (l *link) start() {
 func (l *link) isUsable() bool {
 	return l != nil && l.ctx.Err() == nil && !l.hasOldToken.Load() && !l.isRetired.Load()
 }
+
+func (l *link) leadsTo(address string) bool { return address == l.address || address == l.target }
 
 // invoke makes one unary call. Its context must derive from that of the link.
 func (l *link) invoke(ctx context.Context, m method) *Error {

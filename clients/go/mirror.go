@@ -54,7 +54,7 @@ func (m *Mirror) load(c call) (*Watch, *Error) {
 		return nil, err
 	}
 	rows := map[string]Row{}
-	err = m.keyspace.scan(c, m.keys, []ReadOption{At(watch.resolved)}, func(row Row) bool {
+	err = m.keyspace.scan(c.afresh(), m.keys, []ReadOption{At(watch.resolved)}, func(row Row) bool {
 		rows[row.Key] = row
 		return true
 	})

@@ -36,6 +36,8 @@ type moment struct {
 	proved, seen map[partition]uint64
 	// Whether a result since the last verify is not proved.
 	isInDoubt bool
+	// The row of the last read, if that was a single get.
+	lastGet *place
 	// The checks that the verifies have sent.
 	checks int
 	// The time of the snapshot, or 0.
@@ -77,6 +79,7 @@ func (t *Txn) read(k Keyspace, fetch func() *Error) {
 	if t.err != nil {
 		return
 	}
+	t.moment.lastGet = nil
 	switch err := fetch(); {
 	case err == nil:
 		t.settle()
@@ -132,7 +135,11 @@ func (t *Txn) verify(sinceRead bool) bool {
 		return false
 	}
 	t.moment.checks += len(t.rows) + len(t.ranges)
-	reply, err := t.send(t.checks(nil, sinceRead))
+	request := t.checks(nil, sinceRead)
+	if !sinceRead {
+		t.moment.leaveOutLastGet(request)
+	}
+	reply, err := t.send(request)
 	if err != nil {
 		t.fail(err)
 	} else if !reply.GetApplied() {
@@ -140,6 +147,22 @@ func (t *Txn) verify(sinceRead bool) bool {
 		t.lose()
 	}
 	return t.err == nil
+}
+
+// leaveOutLastGet saves a check, which often saves a partition. The other reads held before that get. If they still hold,
+// they held at its moment, too. That is not true of an absent row, which may have existed in between.
+func (m *moment) leaveOutLastGet(verify *pb.TransactRequest) {
+	if m.lastGet == nil || m.level < levelOfEpochs {
+		return
+	}
+	isLast := func(check *pb.RowCheck) bool {
+		return check.Keyspace == m.lastGet.keyspace && string(check.Key) == m.lastGet.key
+	}
+	isAbsentRow := func(check *pb.RowCheck) bool { return check.Condition.GetAbsent() && !isLast(check) }
+	lacksTime := func(check *pb.RangeCheck) bool { return check.ReadAt == 0 }
+	if !slices.ContainsFunc(verify.Checks, isAbsentRow) && !slices.ContainsFunc(verify.Ranges, lacksTime) {
+		verify.Checks = slices.DeleteFunc(verify.Checks, isLast)
+	}
 }
 
 // canCheck reports whether the run has checks for all its reads. If not, it ends the run, and later ones are not pinned.

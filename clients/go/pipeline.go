@@ -3,7 +3,6 @@ package meridian
 import (
 	"bytes"
 	"context"
-	"errors"
 	"fmt"
 	"runtime"
 	"slices"
@@ -47,9 +46,10 @@ type attempt struct {
 	id       uint64
 	// As the monitor counts it.
 	age time.Duration
-	// The encoded Reply.
-	answer []byte
-	err    *Error
+	// The encoded Reply, and the message in which it lies. The caller frees that.
+	answer  []byte
+	message mem.Buffer
+	err     *Error
 	// Gets one signal when the attempt has left `link.pending`.
 	done chan struct{}
 }
@@ -121,8 +121,16 @@ func (l *link) enqueue(a *attempt) *Error {
 	l.pending[a.id] = a
 	l.expectBytes()
 	isDue := l.isDue()
+	// A lone caller saves the way through the sender.
+	sendsItself := l.isIdle && l.sending.TryLock()
+	l.isIdle = false
 	l.mu.Unlock()
-	if isFirst || isDue {
+	needsSender := isFirst || isDue
+	if sendsItself {
+		needsSender = l.sendMessage()
+		l.sending.Unlock()
+	}
+	if needsSender {
 		notify(l.wake)
 	}
 	return nil
@@ -170,27 +178,13 @@ func (l *link) expire(a *attempt) {
 	l.abandon(a, &Error{Kind: ErrDeadlineExceeded, Message: l.address + " has not answered in time", isLocal: true})
 }
 
-// encodedCodec passes on messages that are encoded already. It is an option of single calls.
-type encodedCodec struct{}
-
-// Name is empty, so that the content type stays application/grpc.
-func (encodedCodec) Name() string { return "" }
-
-func (encodedCodec) Marshal(message any) (mem.BufferSlice, error) {
-	return mem.BufferSlice{message.(mem.SliceBuffer)}, nil
-}
-
-func (encodedCodec) Unmarshal(data mem.BufferSlice, message any) error {
-	*message.(*[]byte) = data.Materialize()
-	return nil
-}
-
 // run carries requests and answers until the stream ends.
 func (l *link) run() {
 	ctx := metadata.AppendToOutgoingContext(l.ctx, "meridian-heartbeats", "1")
 	stream, err := pb.NewKvClient(l.conn).Pipeline(ctx, grpc.ForceCodecV2(encodedCodec{}))
 	if err == nil {
-		go l.send(stream)
+		l.stream = stream
+		go l.send()
 		err = l.receive(stream)
 	}
 	failure := errorOfStatus(l.address, err)
@@ -207,8 +201,7 @@ func (l *link) run() {
 	l.nodes.settings.report(Closed, l.address, l.failure)
 }
 
-func (l *link) send(stream grpc.ClientStream) {
-	var buffer []byte
+func (l *link) send() {
 	timer := time.NewTimer(holdMax)
 	for {
 		select {
@@ -219,17 +212,23 @@ func (l *link) send(stream grpc.ClientStream) {
 		l.hold(timer)
 		// Callers that have just got their answers add their next requests to this message.
 		runtime.Gosched()
-		for hasMore := true; hasMore; {
-			buffer, hasMore = l.take(buffer[:0])
-			// gRPC keeps a message until it is written.
-			if len(buffer) > 0 && stream.SendMsg(mem.SliceBuffer(bytes.Clone(buffer))) != nil {
-				return
-			}
+		l.sending.Lock()
+		for l.sendMessage() {
 		}
-		if cap(buffer) > messageBytes {
-			buffer = nil
-		}
+		l.sending.Unlock()
 	}
+}
+
+// sendMessage sends the next requests, and reports whether further ones wait. The caller holds `sending`.
+func (l *link) sendMessage() bool {
+	message, hasMore := l.take(l.buffer[:0])
+	if cap(message) <= messageBytes {
+		l.buffer = message
+		// gRPC keeps a message until it is written.
+		message = bytes.Clone(message)
+	}
+	// The receiver gets the error, too.
+	return len(message) > 0 && l.stream.SendMsg(mem.SliceBuffer(message)) == nil && hasMore
 }
 
 // take appends a PipelineRequest with the next requests, if there are any. It reports whether further ones wait.
@@ -270,8 +269,9 @@ func (l *link) take(message []byte) (_ []byte, hasMore bool) {
 	}
 	if len(message) > 0 {
 		// Protobuf merges messages that follow each other. These fields cannot fail to encode.
-		encoded, _ := rest.MarshalVT()
-		message = append(message, encoded...)
+		message = append(message, make([]byte, rest.SizeVT())...)
+		_, _ = rest.MarshalToSizedBufferVT(message)
+		l.nodes.client.nearest.endTurn(len(l.pending) == 1)
 	}
 	return message, l.sentID < l.lastID
 }
@@ -289,18 +289,21 @@ func (a *attempt) appendTo(message []byte, limit time.Duration) []byte {
 }
 
 func (l *link) receive(stream grpc.ClientStream) error {
-	var message []byte
+	var message mem.Buffer
 	var answered []*attempt
 	for {
 		err := stream.RecvMsg(&message)
 		if err != nil {
 			return err
 		}
-		answered, err = l.match(message, answered[:0])
+		answered, err = l.match(message.ReadOnlyData(), answered[:0])
 		// Callers wake when the mutex is free, because they need it for their next requests.
 		for _, a := range answered {
+			message.Ref()
+			a.message = message
 			a.done <- struct{}{}
 		}
+		message.Free()
 		if err != nil {
 			return err
 		}
@@ -311,35 +314,18 @@ func (l *link) receive(stream grpc.ClientStream) error {
 func (l *link) match(message []byte, answered []*attempt) ([]*attempt, error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	for len(message) > 0 {
-		number, kind, length := protowire.ConsumeField(message)
-		if length < 0 {
-			return answered, errors.New("an answer is damaged")
+	replies := fields{rest: message}
+	for replies.find(fieldReplies) {
+		reply := fields{rest: replies.bytes}
+		if !reply.find(fieldID) {
+			continue
 		}
-		if number == fieldReplies && kind == protowire.BytesType {
-			reply, _ := protowire.ConsumeBytes(message[protowire.SizeTag(number):])
-			if a := l.pending[idOf(reply)]; a != nil {
-				delete(l.pending, a.id)
-				a.answer = reply
-				answered = append(answered, a)
-			}
+		if a := l.pending[reply.integer]; a != nil {
+			delete(l.pending, a.id)
+			a.answer = replies.bytes
+			answered = append(answered, a)
 		}
-		message = message[length:]
 	}
-	return answered, nil
-}
-
-// idOf returns the id of an encoded Reply, or 0.
-func idOf(reply []byte) uint64 {
-	for {
-		number, kind, length := protowire.ConsumeField(reply)
-		if length < 0 {
-			return 0
-		}
-		if number == fieldID && kind == protowire.VarintType {
-			id, _ := protowire.ConsumeVarint(reply[protowire.SizeTag(number):])
-			return id
-		}
-		reply = reply[length:]
-	}
+	l.isIdle = len(answered) == 1 && answered[0].id == l.lastID && len(l.pending) == 0
+	return answered, replies.err
 }

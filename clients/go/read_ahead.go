@@ -23,44 +23,39 @@ const (
 // A stream has no retries and reports no errors. If it fails, the scan continues at its token with single pages, which have
 // both. Their number doubles with each short stream, so a slow reader wastes little.
 type readAhead struct {
-	reading *reading
-	scan    *pb.ScanRequest
+	scanner *scanner
 	stream  *pageStream
 	// The single pages since the last stream, and how many must precede the next one.
 	singles, singlesNeeded int
 }
 
-func newReadAhead(r *reading, scan *pb.ScanRequest) readAhead {
-	return readAhead{reading: r, scan: scan, singlesNeeded: 1}
-}
+func newReadAhead(s *scanner) readAhead { return readAhead{scanner: s, singlesNeeded: 1} }
 
 // next reads a page, and moves the request on to the next one.
-func (a *readAhead) next(c call) (*pb.ScanReply, *Error) {
+func (a *readAhead) next(c call) *Error {
 	limit := time.Until(c.deadline)
-	if a.singles >= a.singlesNeeded && c.isAlive() {
-		// The other half of the time is for a single page.
-		if page := a.nextStreamed(&c, limit/2); page != nil {
-			return page, nil
-		}
+	// The other half of the time is for a single page.
+	if a.singles >= a.singlesNeeded && c.isAlive() && a.nextStreamed(&c, limit/2) {
+		return nil
 	}
-	page, err := a.reading.nextPage(c, a.scan)
+	err := a.scanner.nextPage(c)
 	// Over a thin link, half of the time would be too short for a page.
-	if time.Until(c.deadline) > limit-limit/4 {
+	if len(a.scanner.scan.PageToken) > 0 && time.Until(c.deadline) > limit-limit/4 {
 		a.singles++
 	}
-	return page, err
+	return err
 }
 
-// nextStreamed returns nil if the stream has failed.
-func (a *readAhead) nextStreamed(c *call, limit time.Duration) *pb.ScanReply {
+// nextStreamed returns false if the stream has failed.
+func (a *readAhead) nextStreamed(c *call, limit time.Duration) bool {
 	if a.stream == nil {
-		l := cmp.Or(a.reading.routeOfScan(a.scan).link, c.client.nodes.current.Load())
+		l := cmp.Or(a.scanner.nextRoute().link, c.client.nodes.current.Load())
 		a.stream = newPageStream(c, l)
 	}
 	c.observed.attempt(a.stream.link)
-	if page, err := a.stream.next(a.scan, limit); err == nil {
-		a.reading.acceptPage(a.scan, page)
-		return page
+	if a.stream.next(&a.scanner.scan, &a.scanner.page, limit) == nil {
+		a.scanner.acceptPage()
+		return true
 	}
 	a.singles = 0
 	a.singlesNeeded *= 2
@@ -68,7 +63,7 @@ func (a *readAhead) nextStreamed(c *call, limit time.Duration) *pb.ScanReply {
 		a.singlesNeeded = 1
 	}
 	a.close()
-	return nil
+	return false
 }
 
 func (a *readAhead) close() {
@@ -102,21 +97,21 @@ func newPageStream(c *call, l *link) *pageStream {
 	return &pageStream{link: l, ctx: ctx, cancel: cancel, timer: time.AfterFunc(streamIdleMax, cancel)}
 }
 
-func (s *pageStream) next(scan *pb.ScanRequest, limit time.Duration) (*pb.ScanReply, error) {
+func (s *pageStream) next(scan *pb.ScanRequest, page *scanPage, limit time.Duration) error {
 	s.timer.Reset(limit)
 	defer s.timer.Reset(streamIdleMax)
 	if s.replies == nil {
 		if err := s.open(scan); err != nil {
-			return nil, err
+			return err
 		}
 	}
-	var message []byte
+	var message mem.Buffer
 	if err := s.replies.RecvMsg(&message); err != nil {
-		return nil, err
+		return err
 	}
 	s.pages++
-	page := &pb.ScanReply{}
-	return page, page.UnmarshalVT(message)
+	defer message.Free()
+	return page.decode(message.ReadOnlyData())
 }
 
 // open does without the generated method, which would decode rows by reflection.

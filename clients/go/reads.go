@@ -7,6 +7,7 @@ import (
 	"time"
 
 	pb "github.com/meridian-kv/meridian/clients/go/meridianv1"
+	"google.golang.org/protobuf/proto"
 )
 
 // The most keys in one BatchGet.
@@ -38,11 +39,7 @@ func (r Row) IntKey() (uint64, bool) {
 func rowOf(row *pb.Row) Row { return rowWithKey(string(row.GetKey()), row) }
 
 func rowWithKey(key string, row *pb.Row) Row {
-	r := Row{Key: key, Value: row.GetValue(), Version: row.GetVersion(), Lease: row.GetLease()}
-	if row.GetExpires() != 0 {
-		r.Expires = time.UnixMilli(int64(row.Expires))
-	}
-	return r
+	return Row{Key: key, Value: row.GetValue(), Version: row.GetVersion(), Expires: timeOf(row.GetExpires()), Lease: row.GetLease()}
 }
 
 func optionalRow(row *pb.Row) *Row {
@@ -137,60 +134,16 @@ func (r *reading) isLinearizable() bool {
 	return r.options.At == 0 && r.options.Consistency <= pb.Consistency_CONSISTENCY_LINEARIZABLE
 }
 
-// isWeak reports whether any replica can answer without asking another node.
-func (r *reading) isWeak() bool { return !r.needsLeader() && !r.isLinearizable() }
-
-// mayNamePartition reports whether the request may have a Route. A replica knows no fall-back, and leaves the version of the
-// map out of the token that OnRead would show.
-func (r *reading) mayNamePartition() bool {
-	return r.options.OnUnavailable == 0 && r.report == nil && r.session == nil && r.options.LockWaiter == 0
-}
-
-// nearRoute is the way of a read that has no use for one leader.
-func (r *reading) nearRoute() route {
-	if r.needsLeader() {
-		return route{}
-	}
-	near, _ := r.client.nearest.choose()
-	return route{link: near}
-}
-
-// chooseRoute decides between the leader of a row and the nearest node.
-func (r *reading) chooseRoute(keyspace string, key []byte) route {
-	if r.isWeak() {
-		return r.nearRoute()
-	}
-	return r.orNearer(r.client.leaders.route(keyspace, key))
-}
-
-// chooseRangeRoute decides between the leader at which the read of a range begins and the nearest node.
-func (r *reading) chooseRangeRoute(keyspace string, keys *pb.KeyRange, begin edge) route {
-	if r.isWeak() {
-		return r.nearRoute()
-	}
-	way := r.client.leaders.rangeRoute(keyspace, keys, begin)
-	if way.target == "" {
-		return r.nearRoute()
-	}
-	return r.orNearer(way)
-}
-
-// orNearer replaces the way to a far leader, if the read allows that.
-func (r *reading) orNearer(way route) route {
-	if r.needsLeader() {
-		return way
-	}
-	if near, isBetter := r.client.nearest.insteadOf(way.target); isBetter {
-		return route{link: near}
-	}
-	return way
+func (r *reading) isEventual() bool {
+	return r.options.Consistency == pb.Consistency_CONSISTENCY_EVENTUAL
 }
 
 func (r *reading) observe(infos ...*pb.ReadInfo) {
 	for _, info := range infos {
 		r.client.observe(r.session, info.GetSessionToken())
 		if r.report != nil {
-			r.report(info)
+			// The function may keep its message.
+			r.report(proto.CloneOf(info))
 		}
 	}
 }
@@ -235,10 +188,7 @@ func (k Keyspace) Get(ctx context.Context, key string, options ...ReadOption) (r
 	if found = reply.GetFound(); found {
 		row = rowWithKey(key, reply.Row)
 	}
-	// The function of OnRead may keep its message.
-	if g.report == nil {
-		g.release()
-	}
+	g.release()
 	return row, found, c.end(failure)
 }
 
@@ -259,17 +209,17 @@ func (k Keyspace) get(c call, key string, g *getter) (*pb.GetReply, *Error) {
 	g.info.Epoch = &g.epoch
 	g.info.Staleness = &g.staleness
 
-	way := g.chooseRoute(k.name, g.get.Key)
-	c.first = way.link
-	if way.partition != 0 && g.mayNamePartition() {
-		g.route.Partition = way.partition
+	way := g.routeOfGet(k.name, g.get.Key)
+	if g.mayNamePartition(way) {
+		g.route.Partition = way.part.Id
 		g.request.Route = &g.route
 	}
-	err := c.send(&g.request, &g.reply)
-	way.confirm(g.info.Node, err)
-	// A former leader answers as a follower.
-	if way.node != 0 && g.info.Role == pb.Role_ROLE_FOLLOWER || g.route.Partition != 0 && g.request.Route == nil {
-		way.list.refresh()
+	err := g.send(c, way, &g.request, into(&g.reply))
+	way.confirmRead(err, &g.info)
+	if err == nil && g.isUnconfirmed() {
+		way.part.table.list.waryGets.Store(waryAfterMiss)
+		g.request.Route = nil
+		err = g.send(c, way, &g.request, into(&g.reply))
 	}
 	if err != nil {
 		return nil, err
@@ -279,6 +229,11 @@ func (k Keyspace) get(c call, key string, g *getter) (*pb.GetReply, *Error) {
 	}
 	g.observe(&g.info)
 	return &g.answer, nil
+}
+
+// isUnconfirmed reports whether the row may be absent only because the replica lags.
+func (g *getter) isUnconfirmed() bool {
+	return !g.answer.Found && g.request.Route != nil && g.isEventual() && g.info.Role != pb.Role_ROLE_LEADER
 }
 
 // GetMany reads rows, each at a moment of its own. It returns them in the order of the keys, with nil for an absent one.
@@ -307,8 +262,8 @@ func (k Keyspace) getMany(c call, keys []string, r *reading) ([]*pb.GetReply, *E
 		for _, index := range asked {
 			get.Keys = append(get.Keys, []byte(keys[index]))
 		}
-		// The rows may have several leaders.
-		c.first = r.nearRoute().link
+		way := r.routeOfRow(k.name, get.Keys[0])
+		c.first = way.link
 		reply, err := c.ask(&pb.Request{Op: &pb.Request_BatchGet{BatchGet: get}})
 		if err != nil {
 			return nil, err
@@ -318,6 +273,9 @@ func (k Keyspace) getMany(c call, keys []string, r *reading) ([]*pb.GetReply, *E
 				// It did not fit into the answer.
 				missing = append(missing, asked[at])
 				continue
+			}
+			if at == 0 {
+				way.confirmRead(nil, item.Read)
 			}
 			r.observe(item.Read)
 			replies[asked[at]] = item

@@ -13,9 +13,9 @@ const (
 	sessionsMax = 3
 )
 
-// send sends a request over a pipeline, with retries. It decodes the answer into the messages that `reply` has already.
+// send sends a request over a pipeline, with retries.
 // A Route saves the node much work. After a failure it is removed, and the node finds the partition itself.
-func (c call) send(request *pb.Request, reply *pb.Reply) *Error {
+func (c call) send(request *pb.Request, decode decoder) *Error {
 	size := request.SizeVT()
 	bytes := int64(size + callBytes)
 	defer c.client.pendingBytes.Add(-bytes)
@@ -38,10 +38,12 @@ func (c call) send(request *pb.Request, reply *pb.Reply) *Error {
 		a.hasRoute = request.Route != nil
 		err := l.exchange(a)
 		if err == nil {
-			err = decode(a.answer, reply)
+			err = decode(a.answer)
+			a.message.Free()
 		}
 		if err != nil && a.hasRoute {
-			if err.Kind == "WRONG_PARTITION" || err.Kind == "NOT_LEADER" {
+			// The node may have an older map than the client.
+			if err.Kind == "WRONG_PARTITION" || err.Kind == "NOT_LEADER" || err.Kind == "KEYSPACE_UNKNOWN" {
 				err = &Error{Kind: "LEADER_UNKNOWN", Message: err.Message}
 			}
 			request.Route = nil
@@ -53,15 +55,22 @@ func (c call) send(request *pb.Request, reply *pb.Reply) *Error {
 	})
 }
 
+// decoder reads an encoded Reply. It must keep none of these bytes.
+type decoder func(answer []byte) *Error
+
+// into decodes into the messages that `reply` has already.
+func into(reply *pb.Reply) decoder {
+	return func(answer []byte) *Error { return decode(answer, reply) }
+}
+
+func damaged(err error) *Error {
+	return &Error{Kind: "INTERNAL", Message: "the answer of the node is damaged: " + err.Error()}
+}
+
 func decode(answer []byte, reply *pb.Reply) *Error {
 	prepared := reply.Result
-	err := reply.UnmarshalVT(answer)
-	if page := reply.GetScan(); err == nil && page != nil {
-		// PackedRows has its rows in the same field as ScanReply.
-		err = page.UnmarshalVT(page.PackedRows)
-	}
-	if err != nil {
-		return &Error{Kind: "INTERNAL", Message: "the answer of the node is damaged: " + err.Error()}
+	if err := reply.UnmarshalVT(answer); err != nil {
+		return damaged(err)
 	}
 	if failure := reply.GetError(); failure != nil {
 		reply.Result = prepared
@@ -73,7 +82,7 @@ func decode(answer []byte, reply *pb.Reply) *Error {
 // ask sends a request that is no write, and returns its answer.
 func (c call) ask(request *pb.Request) (*pb.Reply, *Error) {
 	reply := &pb.Reply{}
-	return reply, c.send(request, reply)
+	return reply, c.send(request, into(reply))
 }
 
 // write sends a write under one sequence number, so that it is applied once. `number` is the session in the request.
@@ -85,7 +94,7 @@ func (c call) write(sessions *writeSessions, request *pb.Request, number *pb.Wri
 			return err.with(NotApplied)
 		}
 		sequence := number.Sequence
-		err = c.send(request, reply)
+		err = c.send(request, into(reply))
 		isRefused := err != nil && (err.Kind == "SESSION_EXPIRED" || err.Kind == "SESSION_AHEAD")
 		sessions.finish(session, sequence, isRefused)
 		if err == nil {

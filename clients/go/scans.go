@@ -15,55 +15,12 @@ const (
 	offsetLevel = 6
 )
 
-func (k Keyspace) scanRequest(keys Range, r *reading) *pb.ScanRequest {
-	scan := &pb.ScanRequest{
-		Keyspace: k.name, Range: keys.keyRange(), Limit: keys.limit, KeysOnly: keys.keysOnly, Options: &r.options,
-		Offset: uint64(keys.offset),
-	}
-	if keys.isReverse {
-		scan.Order = pb.Order_ORDER_DESCENDING
-	}
-	if keys.delimiter != "" {
-		scan.Prefix = []byte(keys.prefix)
-		scan.Delimiter = []byte(keys.delimiter)
-	}
-	return scan
-}
-
 // checkScan also refuses options that an old node would ignore.
 func (c *call) checkScan(keys Range) *Error {
 	if err := keys.check(forScan); err != nil || keys.offset == 0 && keys.delimiter == "" {
 		return err
 	}
 	return c.requireLevel(offsetLevel, "a scan with an offset or a delimiter")
-}
-
-// routeOfScan returns the way for the next page.
-func (r *reading) routeOfScan(scan *pb.ScanRequest) route {
-	begin := lowerEdge
-	if len(scan.PageToken) > 0 {
-		begin = unknownEdge
-	} else if scan.Order == pb.Order_ORDER_DESCENDING {
-		begin = upperEdge
-	}
-	return r.chooseRangeRoute(scan.Keyspace, scan.Range, begin)
-}
-
-// nextPage reads a page, and moves the request on to the next one.
-func (r *reading) nextPage(c call, scan *pb.ScanRequest) (*pb.ScanReply, *Error) {
-	// A node passes packed rows on as they are.
-	scan.Packed = true
-	reply, err := r.askRange(c, &pb.Request{Op: &pb.Request_Scan{Scan: scan}}, r.routeOfScan(scan))
-	if err != nil {
-		return nil, err
-	}
-	r.acceptPage(scan, reply.GetScan())
-	return reply.GetScan(), nil
-}
-
-func (r *reading) acceptPage(scan *pb.ScanRequest, page *pb.ScanReply) {
-	r.observe(page.GetReads()...)
-	scan.PageToken = page.GetNextPageToken()
 }
 
 // Scan returns the rows of a range in the order of their keys. It fetches them in pages, each at a moment of its own
@@ -82,17 +39,19 @@ func (k Keyspace) scan(c call, keys Range, options []ReadOption, take func(Row) 
 	if err := c.checkScan(keys); err != nil {
 		return err
 	}
-	r := k.reading(options)
-	scan := k.scanRequest(keys, r)
-	pages := newReadAhead(r, scan)
+	s := k.newScanner(keys, options)
+	defer s.release()
+	pages := newReadAhead(s)
 	defer pages.close()
-	for hasMore := true; hasMore; hasMore = len(scan.PageToken) > 0 {
-		page, err := pages.next(c.afresh())
-		if err != nil {
+	for isFirst := true; s.hasMore; isFirst = false {
+		if !isFirst {
+			c = c.afresh()
+		}
+		if err := pages.next(c); err != nil {
 			return err
 		}
-		for _, row := range page.Rows {
-			if !take(rowOf(row)) {
+		for _, row := range s.page.rows {
+			if !take(row) {
 				return nil
 			}
 		}
@@ -111,11 +70,11 @@ type Page struct {
 // and [Page.Next] for the others. Programs in other languages can continue it.
 func (k Keyspace) Page(ctx context.Context, keys Range, size int, cursor string, options ...ReadOption) (Page, error) {
 	c := k.begin(ctx, "page")
-	page, err := k.page(c, keys, size, cursor, k.reading(options))
+	page, err := k.page(c, keys, size, cursor, options)
 	return page, c.end(err)
 }
 
-func (k Keyspace) page(c call, keys Range, size int, cursor string, r *reading) (Page, *Error) {
+func (k Keyspace) page(c call, keys Range, size int, cursor string, options []ReadOption) (Page, *Error) {
 	token, wrong := hex.DecodeString(cursor)
 	if err := c.checkScan(keys); err != nil {
 		return Page{}, err
@@ -124,20 +83,18 @@ func (k Keyspace) page(c call, keys Range, size int, cursor string, r *reading) 
 	} else if wrong != nil {
 		return Page{}, &Error{Kind: "PAGE_TOKEN_INVALID", Message: "the cursor is damaged"}
 	}
-	scan := k.scanRequest(keys, r)
-	scan.PageToken = token
+	s := k.newScanner(keys, options)
+	defer s.release()
+	s.scan.PageToken = token
 	var rows []Row
-	for hasMore := true; hasMore; hasMore = len(scan.PageToken) > 0 && len(rows) < size {
-		scan.PageRows = uint32(min(size-len(rows), pageRowsMax))
-		page, err := r.nextPage(c, scan)
-		if err != nil {
+	for s.hasMore && len(rows) < size {
+		s.scan.PageRows = uint32(min(size-len(rows), pageRowsMax))
+		if err := s.nextPage(c); err != nil {
 			return Page{}, err
 		}
-		for _, row := range page.Rows {
-			rows = append(rows, rowOf(row))
-		}
+		rows = append(rows, s.page.rows...)
 	}
-	return Page{rows, hex.EncodeToString(scan.PageToken)}, nil
+	return Page{rows, hex.EncodeToString(s.scan.PageToken)}, nil
 }
 
 // Count returns the number of rows in a range.
@@ -146,12 +103,30 @@ func (k Keyspace) Count(ctx context.Context, keys Range, options ...ReadOption) 
 	if err := keys.check(forKeys); err != nil {
 		return 0, c.end(err)
 	}
-	r := k.reading(options)
-	count := &pb.CountRequest{Keyspace: k.name, Range: keys.keyRange(), Options: &r.options}
-	way := r.chooseRangeRoute(k.name, count.Range, lowerEdge)
-	reply, err := r.askRange(c, &pb.Request{Op: &pb.Request_Count{Count: count}}, way)
+	count, err := k.count(c, keys.keyRange(), k.reading(options))
+	return count, c.end(err)
+}
+
+func (k Keyspace) count(c call, keys *pb.KeyRange, r *reading) (uint64, *Error) {
+	count := &pb.CountRequest{Keyspace: k.name, Range: keys, Options: &r.options}
+	request := &pb.Request{Op: &pb.Request_Count{Count: count}}
+	t := k.client.leaders.table(k.name)
+	way := r.chooseRoute(t, t.firstPartOf(keys, lowerEdge))
+	if r.mayNameRange(way, keys) && way.part.hasAll(keys) {
+		request.Route = &pb.Route{Partition: way.part.Id}
+	}
+	reply := &pb.Reply{}
+	err := r.send(c, way, request, into(reply))
+	if err == nil && request.Route != nil && !reachesUpper(reply.GetCount().GetCovered(), keys.Upper) {
+		// The partition was split.
+		t.list.refresh()
+		request.Route = nil
+		reply.Reset()
+		err = r.send(c, way, request, into(reply))
+	}
+	way.confirmRead(err, reply.GetCount().GetReads()...)
 	r.observe(reply.GetCount().GetReads()...)
-	return reply.GetCount().GetCount(), c.end(err)
+	return reply.GetCount().GetCount(), err
 }
 
 // DeleteRange removes the rows of a range, and returns their number. It is atomic in each partition, but not across

@@ -14,6 +14,9 @@ import (
 // big-endian numbers.
 const recordBytes = 25
 
+// The record of this partition has a version of the map as its log index.
+const mapRecord = 0
+
 // Session remembers what one user has written and read. Pass it as an option to writes and reads: a read then sees at
 // least that, and any replica can serve it. The zero value has seen nothing. Goroutines can share a session. A nil
 // session is no option: the read keeps its level.
@@ -74,6 +77,26 @@ func (s *Session) join(token []byte) {
 	for number := binary.BigEndian.Uint64; len(token) >= recordBytes; token = token[recordBytes:] {
 		known := s.seen[number(token[1:])]
 		s.seen[number(token[1:])] = [2]uint64{max(known[0], number(token[9:])), max(known[1], number(token[17:]))}
+	}
+}
+
+// mapVersion returns the oldest version of the map by which a read of the session may be routed. The session may be nil.
+func (s *Session) mapVersion() uint64 {
+	if s == nil {
+		return 0
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.seen[mapRecord][0]
+}
+
+// seePartition keeps later reads from being routed by a map from before the partition's last split or merge. For a request
+// without a Route, the node does that. The session may be nil.
+func (s *Session) seePartition(p *part) {
+	if s != nil && p.Epoch.GetBounds() > 1 {
+		record := [recordBytes]byte{1}
+		binary.BigEndian.PutUint64(record[9:], p.table.mapVersion)
+		s.join(record[:])
 	}
 }
 

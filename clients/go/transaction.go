@@ -182,7 +182,9 @@ func (t *Txn) checks(required []*pb.RowCheck, sinceRead bool) *pb.TransactReques
 func (t *Txn) send(request *pb.TransactRequest) (*pb.TransactReply, *Error) {
 	batch := &pb.BatchRequest{Atomic: true, Transaction: request}
 	if len(request.Writes) == 0 {
-		reply, err := t.shared.ask(&pb.Request{Op: &pb.Request_Write{Write: batch}})
+		c := t.shared.call
+		c.first = c.client.leaders.routeOfChecks(request).link
+		reply, err := c.ask(&pb.Request{Op: &pb.Request_Write{Write: batch}})
 		if err != nil {
 			return nil, err.with(NotApplied)
 		}
@@ -282,7 +284,8 @@ func (t *Txn) fetchRows(k Keyspace, keys []string) *Error {
 		// Only this answer says whether the row is reserved.
 		reply, err := k.get(t.shared.call, keys[0], g)
 		if err == nil {
-			t.addRow(place{k.name, keys[0]}, reply)
+			t.moment.lastGet = &place{k.name, keys[0]}
+			t.addRow(*t.moment.lastGet, reply)
 		}
 		return err
 	}
@@ -335,32 +338,33 @@ func (t *Txn) Scan(k Keyspace, keys Range) ([]Row, error) {
 
 // fetchRange adds the rows of a range to a map. It reads `spare` rows beyond the limit, which writes may hide.
 func (t *Txn) fetchRange(k Keyspace, keys Range, spare int, rows map[string]Row) *Error {
-	r := k.reading(nil)
-	r.options.At = t.moment.pinnedAt
-	scan := k.scanRequest(keys, r)
+	s := k.newScanner(keys, nil)
+	defer s.release()
+	s.options.At = t.moment.pinnedAt
+	scan := &s.scan
 	scan.WithChecks = true
 	if keys.limit != nil {
 		scan.Limit = new(*keys.limit + uint64(spare))
 	}
-	for hasMore := true; hasMore; hasMore = len(scan.PageToken) > 0 {
-		page, err := r.nextPage(t.shared.call, scan)
+	for s.hasMore {
+		err := s.nextPage(t.shared.call)
 		if err != nil && err.Field == "with_checks" {
 			t.moment.lacksChecks = true
 			scan.WithChecks = false
-			page, err = r.nextPage(t.shared.call, scan)
+			err = s.nextPage(t.shared.call)
 		}
 		if err != nil {
 			return err
 		}
-		for _, check := range page.Checks {
+		for _, check := range s.page.checks {
 			check.ReadAt = cmp.Or(t.moment.pinnedAt, check.ReadAt)
 			t.ranges = append(t.ranges, check)
 		}
-		for _, info := range page.Reads {
+		for _, info := range s.page.reads {
 			t.moment.note(info, partitionTime(info))
 		}
-		for _, row := range page.Rows {
-			rows[string(row.Key)] = rowOf(row)
+		for _, row := range s.page.rows {
+			rows[row.Key] = row
 		}
 	}
 	return nil

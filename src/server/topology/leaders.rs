@@ -1,4 +1,4 @@
-//! The answer to `Topology.ListLeaders`: the least that a client needs to send a request to the leader of its row.
+//! The answer to `Topology.ListLeaders`: the leader of each row, and the addresses of all replicas.
 
 use meridian_base::key::Layout;
 use meridian_node::Node;
@@ -22,8 +22,9 @@ pub(super) fn of_keyspace(here: &Node, map: &Map, keyspace: &Keyspace) -> v1::Li
         if reply.ranges.last().is_none_or(|last| last.node != node) {
             reply.ranges.push(v1::LeaderRange { start: partition.span.start.clone(), node });
         }
-        if let Some(leader) = leader {
-            reply.addresses.entry(node).or_insert_with(|| leader.address.clone());
+        let members = partition.members.iter().filter_map(|member| map.nodes().get(&member.node));
+        for host in members.chain(leader) {
+            reply.addresses.entry(host.id.0).or_insert_with(|| host.address.clone());
         }
     }
     if reply.ranges.is_empty() || reply.encoded_len() > ANSWER_BYTES_MAX {

@@ -1,0 +1,166 @@
+package meridian
+
+import (
+	"bytes"
+	"sync"
+
+	pb "github.com/meridian-kv/meridian/clients/go/meridianv1"
+)
+
+const (
+	// The highest limit of a scan that names its partition: one page.
+	shortScanRows = 1000
+	// A scan asks this many partitions by itself. A node reads the rest, because it can do so in parallel.
+	routedPagesMax = 3
+)
+
+// scanner reads the pages of one scan. It has all their messages, so that they take no allocation if it is reused.
+//
+// A short scan names the partition of its first row, as a get does. Such an answer has no page token. If it is incomplete,
+// the scanner narrows the request to the rest of the range, and sends it to the node that has those rows.
+type scanner struct {
+	scanState
+	page scanPage
+}
+
+type scanState struct {
+	reading
+	request pb.Request
+	route   pb.Route
+	op      pb.Request_Scan
+	scan    pb.ScanRequest
+
+	hasMore     bool
+	routedPages int
+	// The key of the last row before the page token, or nil.
+	lastKey []byte
+}
+
+var scanners = sync.Pool{New: func() any { return &scanner{} }}
+
+func (k Keyspace) newScanner(keys Range, options []ReadOption) *scanner {
+	s := scanners.Get().(*scanner)
+	s.prepare(k.client, options)
+	s.hasMore = true
+	s.request.Op = &s.op
+	s.op.Scan = &s.scan
+	s.scan = pb.ScanRequest{
+		Keyspace: k.name, Range: keys.keyRange(), Limit: keys.limit, KeysOnly: keys.keysOnly, Options: &s.options,
+		Offset: uint64(keys.offset),
+	}
+	if keys.isReverse {
+		s.scan.Order = pb.Order_ORDER_DESCENDING
+	}
+	if keys.delimiter != "" {
+		s.scan.Prefix = []byte(keys.prefix)
+		s.scan.Delimiter = []byte(keys.delimiter)
+	}
+	return s
+}
+
+func (s *scanner) release() {
+	s.scanState = scanState{}
+	s.page.reset()
+	if cap(s.page.rows) <= 2*shortScanRows {
+		scanners.Put(s)
+	}
+}
+
+func (s *scanner) isReverse() bool { return s.scan.Order == pb.Order_ORDER_DESCENDING }
+
+// nextRoute returns the way for the next page.
+func (s *scanner) nextRoute() route {
+	t := s.client.leaders.table(s.scan.Keyspace)
+	begin := lowerEdge
+	switch {
+	case s.lastKey != nil && t != nil && !t.isHashed:
+		return s.chooseRoute(t, t.partOf(s.lastKey))
+	case len(s.scan.PageToken) > 0:
+		begin = unknownEdge
+	case s.isReverse():
+		begin = upperEdge
+	}
+	return s.chooseRoute(t, t.firstPartOf(s.scan.Range, begin))
+}
+
+// nextPage reads a page, and moves the request on to the next one.
+func (s *scanner) nextPage(c call) *Error {
+	// A node passes packed rows on as they are.
+	s.scan.Packed = true
+	s.request.Route = nil
+	way := s.nextRoute()
+	if s.isShort() && s.mayNameRange(way, s.scan.Range) && (s.scan.Offset == 0 || way.part.hasAll(s.scan.Range)) {
+		s.route.Partition = way.part.Id
+		s.request.Route = &s.route
+	}
+	err := s.send(c, way, &s.request, s.page.decodeReply)
+	way.confirmRead(err, s.page.reads...)
+	if err != nil {
+		return err
+	}
+	s.acceptPage()
+	if s.request.Route != nil && uint64(len(s.page.rows)) < *s.scan.Limit {
+		return s.narrow()
+	}
+	return nil
+}
+
+func (s *scanner) acceptPage() {
+	s.observe(s.page.reads...)
+	s.scan.PageToken = s.page.nextToken
+	s.hasMore = len(s.scan.PageToken) > 0
+	if rows := s.page.rows; s.hasMore && len(rows) > 0 {
+		s.lastKey = []byte(rows[len(rows)-1].Key)
+	}
+}
+
+func (s *scanner) isShort() bool {
+	scan := &s.scan
+	isPlain := scan.PageRows == 0 && len(scan.PageToken) == 0 && len(scan.Delimiter) == 0 && !scan.WithChecks
+	return isPlain && scan.Limit != nil && *scan.Limit <= shortScanRows && s.routedPages < routedPagesMax
+}
+
+// narrow takes the part that one partition has answered out of the request. The replica has checked that it owns the near
+// end of the range.
+func (s *scanner) narrow() *Error {
+	var covered pb.Covered
+	if err := covered.UnmarshalVT(s.page.covered); err != nil {
+		return damaged(err)
+	}
+	rest := &pb.KeyRange{Lower: s.scan.Range.Lower, Upper: s.scan.Range.Upper}
+	if s.isReverse() {
+		s.hasMore = !reachesLower(&covered, rest.Lower)
+		rest.Upper = &pb.Bound{Key: covered.Range.GetLower().GetKey()}
+	} else {
+		s.hasMore = !reachesUpper(&covered, rest.Upper)
+		rest.Lower = &pb.Bound{Key: covered.Range.GetUpper().GetKey(), Inclusive: true}
+	}
+	s.scan.Range = rest
+	s.scan.Limit = new(*s.scan.Limit - uint64(len(s.page.rows)))
+	s.scan.Offset -= s.page.skipped
+	s.routedPages++
+	return nil
+}
+
+// mayNameRange is mayNamePartition for a range. A replica would refuse neither inverted bounds nor wrong integers.
+func (r *reading) mayNameRange(way route, keys *pb.KeyRange) bool {
+	return r.mayNamePartition(way) && way.part.table.hasOrderedBytes && !isBeyond(keys.Lower.GetKey(), keys.Upper)
+}
+
+// hasAll reports whether a range lies in this partition.
+func (p *part) hasAll(keys *pb.KeyRange) bool {
+	return atEdge(p.table.parts, keys, lowerEdge) == p && atEdge(p.table.parts, keys, upperEdge) == p
+}
+
+func reachesUpper(covered *pb.Covered, upper *pb.Bound) bool {
+	end := covered.GetRange().GetUpper()
+	return end == nil || isBeyond(end.Key, upper)
+}
+
+func reachesLower(covered *pb.Covered, lower *pb.Bound) bool {
+	first := lower.GetKey()
+	if lower != nil && !lower.Inclusive {
+		first = append(bytes.Clone(first), 0)
+	}
+	return bytes.Compare(covered.GetRange().GetLower().GetKey(), first) <= 0
+}
