@@ -236,6 +236,10 @@ bugs! {
     LockedRowRead = "locked-row-read", "reads that pass write intents", "cycles, register (stale read)";
     /// The check of a range that was read weakly ignores the transactions that were open then.
     RangeCheckIgnoresOpen = "range-check-ignores-open", "validation against a time that is not resolved", "cycles (lost update)";
+    /// A verify leaves out the read that was answered last, although it was sent before another one was answered.
+    VerifySkipsConcurrentRead = "verify-skips-concurrent-read", "read skew", "cycles";
+    /// A verify leaves out the first read instead of the last.
+    VerifySkipsEarlierRead = "verify-skips-earlier-read", "read skew", "cycles";
     /// A participant prepares a part again, or after it was cancelled.
     LatePrepareAccepted = "late-prepare-accepted", "a prewrite after its rollback", "the model (applied twice)";
     /// The anchor forgets a committed transaction before all participants have confirmed.

@@ -208,6 +208,9 @@ fn provocation(bug: Bug) -> Provocation {
         }
         Bug::CommitBeforeAllPrepared => new(10, &[Transfers], CUTS, across, HALF),
         Bug::LockedRowRead => new(5, &[Register], &[], across, STALE),
+        Bug::VerifySkipsConcurrentRead | Bug::VerifySkipsEarlierRead => {
+            new(10, &[Transactions], &[], across, &["cycle"])
+        }
         Bug::RecordRemovedEarly => new(10, &[Transfers], DEATHS, across, HALF),
         Bug::LostCoordinatorIgnored => new(5, &[Transfers], DEATHS, across, &["liveness: "]),
         Bug::ChangesUntilTooHigh => new(5, &[Watch], &[], across, &["lost-event"]),

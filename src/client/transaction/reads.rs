@@ -11,12 +11,21 @@
 //! Example: a run reads `a` at the time 9. Then it reads `b` with the version 5 from the same partition. `b` was the same when
 //! `a` was read, so it is proved. With the version 10, the run would have to verify that `a` is unchanged.
 //!
+//! A verify leaves out the last read, if that is one answer of one partition and was sent after all others were answered. The
+//! others held before it was sent, and the verify shows that they have held ever since. So all held at the moment of the last
+//! read, which becomes that of the run. A run that reads `a` and then `b` verifies only `a`.
+//!
 //! A transaction over several partitions can get a version below the time of a read at which it was still open. So the time of
 //! a partition with locks proves nothing. Nor does any time below feature level 5: see [`Reads::at_level`].
 
 use crate::router::{mismatched, time_of};
 use bytes::Bytes;
-use meridian_base::{error::Error, feature::Level, key::Version};
+use meridian_base::{
+    error::Error,
+    feature::Level,
+    key::Version,
+    plant::{Bug, planted},
+};
 use meridian_proto::v1::{self, condition::Must};
 use std::collections::BTreeMap;
 
@@ -32,6 +41,8 @@ type Times = BTreeMap<(u64, u64), Version>;
 pub struct View {
     /// Counts the moments of the run. A read that was sent before the latest one may be older than that moment.
     moment: u64,
+    /// The number of reads that were answered before.
+    answers: usize,
     /// The time of the snapshot to which the run is pinned. 0: it reads the present.
     pub at: Version,
 }
@@ -41,6 +52,13 @@ pub struct View {
 pub struct Claim {
     checks: usize,
     seen: Times,
+}
+
+/// The kind of a check.
+#[derive(Clone, Copy, Debug)]
+enum Check {
+    Row,
+    Range,
 }
 
 /// The rows and ranges that a run has read.
@@ -57,6 +75,8 @@ pub struct Reads {
     seen: Times,
     /// The checks in all verifies so far.
     checks_sent: usize,
+    /// The check of the last read, if that read can be the next moment of the run.
+    last_alone: Option<Check>,
     /// Whether an answer may state an older epoch than its rows have.
     doubts_epochs: bool,
 }
@@ -92,6 +112,7 @@ impl Reads {
         let before = self.checks();
         let condition = Some(v1::Condition { must: Some(must) });
         self.rows.push(v1::RowCheck { keyspace: keyspace.to_owned(), key: key.clone(), condition, read_at });
+        self.note_answer(sent, Some(Check::Row));
         self.judge(sent, before, is_unchanged);
         Ok(())
     }
@@ -110,8 +131,17 @@ impl Reads {
             }
             self.ranges.push(check);
         }
+        let is_one_answer = reads.len() == 1 && self.checks() == before + 1;
+        self.note_answer(sent, is_one_answer.then_some(Check::Range));
         self.judge(sent, before, is_unchanged);
         Ok(())
+    }
+
+    /// Counts an answer. `single` is its check, if it has one check from one partition.
+    fn note_answer(&mut self, sent: View, single: Option<Check>) {
+        let follows_all = sent.answers == self.view.answers || planted(Bug::VerifySkipsConcurrentRead);
+        self.last_alone = single.filter(|_| follows_all && sent.at == 0 && !self.doubts_epochs);
+        self.view.answers += 1;
     }
 
     /// Notes the time of the partition that was read. Returns the time of the rows.
@@ -135,7 +165,7 @@ impl Reads {
     /// Decides whether the checks after the first `before` are proved.
     fn judge(&mut self, sent: View, before: usize, is_unchanged: bool) {
         // A verify may be under way. It would move the moment without these checks.
-        if self.proved_checks < before || sent != self.view {
+        if self.proved_checks < before || sent.moment != self.view.moment || sent.at != self.view.at {
             return;
         }
         if sent.at != 0 || is_unchanged {
@@ -162,6 +192,26 @@ impl Reads {
 
     /// Returns the request of a verify, and what its success proves.
     pub fn begin_verify(&mut self) -> (v1::TransactRequest, Claim) {
+        let (mut request, claim) = self.begin_full_verify();
+        match self.last_alone.filter(|_| self.are_checks_lasting()) {
+            Some(Check::Row) if planted(Bug::VerifySkipsEarlierRead) => drop(request.checks.remove(0)),
+            Some(Check::Row) => drop(request.checks.pop()),
+            Some(Check::Range) => drop(request.ranges.pop()),
+            None => {}
+        }
+        (request, claim)
+    }
+
+    /// Whether no check can fail and then hold again. That of an absent row or a range needs the time of its read for this,
+    /// and a partition that was never written has none.
+    fn are_checks_lasting(&self) -> bool {
+        let absent = Some(v1::Condition { must: Some(Must::Absent(true)) });
+        self.rows.iter().all(|row| row.read_at != 0 || row.condition != absent)
+            && self.ranges.iter().all(|range| range.read_at != 0)
+    }
+
+    /// As [`Self::begin_verify`], and leaves out no read. [`Self::pin`] needs this: the snapshot is later than the last read.
+    pub fn begin_full_verify(&mut self) -> (v1::TransactRequest, Claim) {
         self.checks_sent += self.checks();
         (self.to_request(), Claim { checks: self.checks(), seen: self.seen.clone() })
     }
@@ -170,7 +220,7 @@ impl Reads {
     pub fn confirm(&mut self, claim: Claim) {
         self.proved_checks = claim.checks;
         self.proved = claim.seen;
-        self.view = View { moment: self.view.moment + 1, at: 0 };
+        self.view = View { moment: self.view.moment + 1, at: 0, ..self.view };
     }
 
     /// Notes that a verify has succeeded which began after a snapshot, of reads that were made before it. So they held at the
@@ -300,7 +350,7 @@ mod tests {
     #[test]
     fn a_pinned_run_verifies_nothing_and_its_checks_have_the_time_of_the_snapshot() {
         let mut reads = begun();
-        let (_, claim) = reads.begin_verify();
+        let (_, claim) = reads.begin_full_verify();
         reads.pin(claim, 12);
         assert!(add(&mut reads, 0, at(2, 40)) && add_page(&mut reads, &[at(1, 40), at(3, 40)]));
         let request = reads.to_request();
@@ -318,5 +368,37 @@ mod tests {
             verify(&mut reads);
         }
         assert_eq!(reads.checks(), 49);
+    }
+
+    /// The numbers of rows and of ranges in the next verify.
+    fn verified(reads: &mut Reads) -> (usize, usize) {
+        let (request, _) = reads.begin_verify();
+        (request.checks.len(), request.ranges.len())
+    }
+
+    #[test]
+    fn a_verify_leaves_out_the_last_read_if_that_is_one_answer_after_all_others() {
+        let mut reads = begun();
+        add(&mut reads, 7, at(2, 9));
+        assert_eq!(reads.begin_verify().0.checks, begun().to_request().checks);
+        assert_eq!(reads.begin_full_verify().0.checks.len(), 2);
+        add_page(&mut reads, &[at(3, 9)]);
+        assert_eq!(verified(&mut reads), (2, 0));
+        add_page(&mut reads, &[at(4, 9), at(5, 9)]);
+        assert_eq!(verified(&mut reads), (2, 3), "two partitions answer at two moments");
+        let sent = reads.view();
+        add_as(&mut reads, sent, 7, at(6, 9));
+        add_as(&mut reads, sent, 7, at(7, 9));
+        assert_eq!(verified(&mut reads), (4, 3), "the last answer may be the older one");
+    }
+
+    #[test]
+    fn a_verify_leaves_out_nothing_if_a_row_could_come_and_go_unnoticed() {
+        for (time, rows) in [(0, 2), (9, 1)] {
+            let mut reads = Reads::default();
+            add(&mut reads, 0, at(1, time));
+            add(&mut reads, 7, at(2, 9));
+            assert_eq!(verified(&mut reads), (rows, 0));
+        }
     }
 }

@@ -277,7 +277,10 @@ impl Run {
 
     /// Checks that all reads so far are still valid. Then pins the run to the snapshot, if there is one.
     async fn verify(&self, snapshot: Option<(Version, BTreeSet<String>)>) -> Result<(), Error> {
-        let (request, claim) = self.state.lock().reads.begin_verify();
+        let (request, claim) = match snapshot {
+            Some(_) => self.state.lock().reads.begin_full_verify(),
+            None => self.state.lock().reads.begin_verify(),
+        };
         if !request.checks.is_empty() || !request.ranges.is_empty() {
             let reply = self.client.router().end_transaction(request.clone(), self.deadline).await?;
             if !reply.applied {

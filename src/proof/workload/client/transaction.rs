@@ -7,6 +7,7 @@ use crate::{
     operation::{Transaction, read_options, served, served_all},
 };
 use bytes::Bytes;
+use futures_util::{StreamExt as _, stream};
 use meridian_base::{
     error::{Error, Outcome, Reason},
     key::{Span, successor},
@@ -16,6 +17,7 @@ use meridian_proto::{
     op::{self, Answer},
     v1::{self, batch_item, condition::Must},
 };
+use parking_lot::Mutex;
 use rand::RngExt as _;
 use std::{collections::BTreeMap, time::Duration};
 use tokio::time::{Instant, sleep};
@@ -26,6 +28,8 @@ const RANGE_SHARE: f64 = 0.4;
 const RESERVING_SHARE: f64 = 0.3;
 /// The share of runs that check values instead of versions, and give no times of reads.
 const BY_VALUE_SHARE: f64 = 0.25;
+/// The share of runs that send all their reads at once.
+const CONCURRENT_SHARE: f64 = 0.3;
 
 /// The row of a list, and the replicas that have answered.
 type ReadList = Result<(Option<v1::Row>, Vec<v1::ReadInfo>), Error>;
@@ -87,29 +91,16 @@ impl Client {
 
     /// Runs a transaction once.
     async fn run_transaction(&mut self, transaction: &Transaction, gateway: usize, deadline: Instant) -> Run {
-        let failed = |error| Run::Failed { error, maybe_applied: false };
-        let (mut found, mut reads) = (Found::default(), Reads::default());
         let level = self.draw_level();
-        // It releases nothing, and keeps no order. Others have to bear such a client.
-        let owner = if self.rng.random_bool(RESERVING_SHARE) { self.rng.random_range(1..u64::MAX) } else { 0 };
-        for key in &transaction.read {
-            let read = match self.rng.random_bool(RANGE_SHARE) {
-                true => self.read_as_range(key, level, &mut reads, (gateway, deadline)).await,
-                false => self.read_by_key(key, (level, owner), &mut reads, (gateway, deadline)).await,
-            };
-            let (row, replicas) = match read {
-                Ok(read) => read,
-                Err(error) => return failed(error),
-            };
-            found.served.extend(replicas.iter().map(|read| served(read, None)));
-            let list = row.map(|row| text(&row.value)).unwrap_or_default();
-            found.lists.insert(key.clone(), list.split_whitespace().map(str::to_owned).collect());
-        }
-        let is_fresh = matches!(level.mode, Mode::Linearizable | Mode::Lease);
-        if transaction.append.is_empty() && is_fresh && reads.are_of_one_moment() {
+        let (found, mut reads) = match self.read_lists(&transaction.read, level, (gateway, deadline)).await {
+            Ok(read) => read,
+            Err(error) => return Run::Failed { error, maybe_applied: false },
+        };
+        let is_fresh_reader = transaction.append.is_empty() && matches!(level.mode, Mode::Linearizable | Mode::Lease);
+        if is_fresh_reader && reads.are_of_one_moment() {
             return Run::Done(found);
         }
-        let mut end = reads.to_request();
+        let mut end = if is_fresh_reader { reads.begin_verify().0 } else { reads.to_request() };
         if self.rng.random_bool(BY_VALUE_SHARE) {
             end.checks.iter_mut().for_each(|check| check_by_value(check, &found.lists));
         }
@@ -133,24 +124,55 @@ impl Client {
         }
     }
 
+    /// Reads lists, one after the other or all at once.
+    async fn read_lists(
+        &mut self,
+        keys: &[String],
+        level: ReadMode,
+        via: (usize, Instant),
+    ) -> Result<(Found, Reads), Error> {
+        // It releases nothing, and keeps no order. Others have to bear such a client.
+        let owner = if self.rng.random_bool(RESERVING_SHARE) { self.rng.random_range(1..u64::MAX) } else { 0 };
+        let at_once = if self.rng.random_bool(CONCURRENT_SHARE) { keys.len() } else { 1 };
+        let as_range: Vec<bool> = keys.iter().map(|_| self.rng.random_bool(RANGE_SHARE)).collect();
+        let reads = &Mutex::new(Reads::default());
+        let client = &*self;
+        let read = |(at, as_range): (usize, bool)| async move {
+            match as_range {
+                true => client.read_as_range(&keys[at], level, reads, via).await,
+                false => client.read_by_key(&keys[at], (level, owner), reads, via).await,
+            }
+        };
+        let mut answers = stream::iter(as_range.into_iter().enumerate()).map(read).buffered(at_once);
+        let mut found = Found::default();
+        for key in keys {
+            let (row, replicas) = answers.next().await.expect("one answer for each key")?;
+            found.served.extend(replicas.iter().map(|read| served(read, None)));
+            let list = row.map(|row| text(&row.value)).unwrap_or_default();
+            found.lists.insert(key.clone(), list.split_whitespace().map(str::to_owned).collect());
+        }
+        Ok((found, std::mem::take(&mut *reads.lock())))
+    }
+
     /// Reads a list with a get. An `owner` other than 0 reserves it.
     async fn read_by_key(
         &self,
         key: &str,
         (level, owner): (ReadMode, u64),
-        reads: &mut Reads,
+        reads: &Mutex<Reads>,
         via: (usize, Instant),
     ) -> ReadList {
         let (keyspace, key) = (self.settings.keyspace.clone(), Bytes::from(key.to_owned()));
         let options = Some(v1::ReadOptions { reserve_for: owner, ..read_options(level, self.token()) });
         let get = v1::GetRequest { keyspace, key: key.clone(), options };
+        let sent = reads.lock().view();
         let Answer::Get(reply) = self.ask(op::Op::Get(get), via).await? else { return Err(wrong_reply()) };
-        reads.add_row(reads.view(), &self.settings.keyspace, &key, &reply)?;
+        reads.lock().add_row(sent, &self.settings.keyspace, &key, &reply)?;
         Ok((reply.row, Vec::from_iter(reply.read)))
     }
 
     /// Reads a list with a scan of the range that has only its key.
-    async fn read_as_range(&self, key: &str, level: ReadMode, reads: &mut Reads, via: (usize, Instant)) -> ReadList {
+    async fn read_as_range(&self, key: &str, level: ReadMode, reads: &Mutex<Reads>, via: (usize, Instant)) -> ReadList {
         let key = Bytes::from(key.to_owned());
         let scan = v1::ScanRequest {
             keyspace: self.settings.keyspace.clone(),
@@ -160,9 +182,10 @@ impl Client {
             with_checks: true,
             ..Default::default()
         };
+        let sent = reads.lock().view();
         let Answer::Scan(mut page) = self.ask(op::Op::Scan(scan), via).await? else { return Err(wrong_reply()) };
         assert!(page.next_page_token.is_empty(), "one row does not fill a page of two");
-        reads.add_page(reads.view(), page.checks, &page.reads)?;
+        reads.lock().add_page(sent, page.checks, &page.reads)?;
         Ok((page.rows.pop(), page.reads))
     }
 
