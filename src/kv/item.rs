@@ -138,7 +138,9 @@ pub(super) fn decode_items(reader: &mut Reader<'_>, buffer: &Bytes) -> Result<Ve
 }
 
 impl Action {
-    pub(super) const fn lifetime(&self) -> Option<Lifetime> {
+    /// The TTL or the lease that the action gives its row.
+    #[must_use]
+    pub const fn lifetime(&self) -> Option<Lifetime> {
         match self {
             Self::PutFor { lifetime, .. } | Self::Touch { lifetime } | Self::IncrementFor { lifetime, .. } => {
                 Some(*lifetime)

@@ -153,6 +153,12 @@ impl Records {
         self.writer(keys, Version::MAX).or_else(|| self.reader(keys).filter(|_| !planted(Bug::SharedLockIgnored)))
     }
 
+    /// The transaction of each lock on one of these keys. Locks on ranges are left out.
+    pub(super) fn holders<'a>(&'a self, keys: Keys<'a>) -> impl Iterator<Item = TransactionId> {
+        let writers = of_keys(&self.written, keys).map(|(_, (holder, _))| *holder);
+        writers.chain(of_keys(&self.read, keys).flat_map(|(_, holders)| holders.iter().copied()))
+    }
+
     fn reader(&self, keys: Keys<'_>) -> Option<Lock> {
         if let Some((key, holders)) = of_keys(&self.read, keys).next() {
             return Some(Lock { holder: *holders.first()?, key: key.clone(), wanted: keys.to_span() });

@@ -20,6 +20,7 @@ use super::{
     read_point::{self, Freshness},
     read_stats::ReadStats,
     request_counts::{Counts, RequestCounts},
+    writes::transactions::is_short_verify,
 };
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -232,8 +233,8 @@ pub(super) fn left_behind(node: &Node, id: PartitionId) -> Error {
     Error::new(Reason::NotLeader, message).hint(node.hint(id))
 }
 
-/// Whether two requests can be executed together: both write to the same partition, or both are gets, short scans or counts
-/// of the same partition with the same options.
+/// Whether two requests can be executed together: both write to the same partition, or both are gets, short scans, counts
+/// or short verifies of the same partition with the same options.
 pub fn alike(one: &op::Request, other: &op::Request) -> bool {
     let (Some(route), Some(other_route)) = (&one.route, &other.route) else { return false };
     let (Some(op), Some(other_op)) = (&one.op, &other.op) else { return false };
@@ -245,6 +246,9 @@ pub fn alike(one: &op::Request, other: &op::Request) -> bool {
             (Op::Count(count), Op::Count(other)) => count.options == other.options,
             (Op::Scan(scan), Op::Scan(other)) => {
                 scan.options == other.options && short_range_rows(op).is_some() && short_range_rows(other_op).is_some()
+            }
+            (Op::Verify(verify), Op::Verify(other)) => {
+                verify.options == other.options && is_short_verify(op) && is_short_verify(other_op)
             }
             (op, other) => op.is_write() && other.is_write() && !names_leases(op) && !names_leases(other),
         }
@@ -308,6 +312,9 @@ impl Call<'_> {
         if let Some(Op::Scan(_) | Op::Count(_)) = first {
             return Box::pin(self.range_reads(requests)).await;
         }
+        if let Some(Op::Verify(_)) = first {
+            return Box::pin(self.verifies(std::mem::take(requests))).await;
+        }
         if let Some(op) = first.filter(|op| names_leases(op) && !self.is_etcd)
             && let Err(error) = self.check_leases(op).await
         {
@@ -328,17 +335,16 @@ impl Call<'_> {
     async fn other(&self, request: op::Request) -> Result<Answer, Error> {
         let tokens = convert::tokens_of(request.route.and_then(|route| route.tokens));
         match request.op.ok_or_else(op::unknown)? {
-            Op::Verify(verify) => self.verify(verify.request, verify.options).await.map(Box::new).map(Answer::Verify),
             // It has no writes.
             op @ Op::Transact(_) if names_other_keyspace(&op) => {
                 Err(Error::new(Reason::WrongPartition, "the transaction has rows of other keyspaces"))
             }
-            Op::Transact(transact) => self.verify(transact.request, None).await.map(Box::new).map(Answer::Transact),
+            Op::Transact(transact) => self.verify(transact.request).await.map(Box::new).map(Answer::Transact),
             Op::BatchGet(get) => self.batch_get(get).await.map(Answer::BatchGet),
             // Boxed, because it waits for long, and the state of the others would wait with it.
             Op::Watch(watch) => Box::pin(self.changes(watch, tokens)).await.map(Answer::Scan),
             Op::Snapshot(_) => Err(Error::field("route", "a snapshot is not for one partition")),
-            // Gets, scans, counts, writes and sessions do not come here.
+            // Gets, scans, counts, verifies, writes and sessions do not come here.
             op => Err(Error::new(Reason::Internal, format!("replicas cannot execute {}", op.facts().method))),
         }
     }

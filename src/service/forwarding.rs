@@ -4,7 +4,7 @@
 //! to find the partitions, and asks their leaders or nearest replicas. [`Forwarder`] carries these requests: as frames between nodes, and
 //! not as gRPC calls. On the other node, `responder` answers them.
 //!
-//! Single rows, short scans and counts go through the [`collector`], whether they are for this node or for another. It lies below the
+//! Single rows, short scans, counts and verifies go through the [`collector`], whether they are for this node or for another. It lies below the
 //! router, so each request keeps its own session, attempts and errors.
 //!
 //! [`Router`]: meridian_client::Router
@@ -12,6 +12,7 @@
 use super::{
     collector::{self, Bundle, Collector, Joining},
     executor::{self, Executor, alike, short_range_rows},
+    writes::transactions::is_short_verify,
 };
 use bytes::Bytes;
 use futures_util::FutureExt as _;
@@ -236,7 +237,9 @@ impl Forwarder {
 
 /// Whether an operation is for one row or a few, and waits for nothing that others of its kind do not wait for.
 pub(super) fn is_short(op: &Op) -> bool {
-    op.key().is_some() && !op.reserves() && op.leases().next().is_none() || short_range_rows(op).is_some()
+    op.key().is_some() && !op.reserves() && op.leases().next().is_none()
+        || short_range_rows(op).is_some()
+        || is_short_verify(op)
 }
 
 /// Whether two requests can share a bundle. A write with a time to live can have to wait for the clock of the node.

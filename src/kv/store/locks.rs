@@ -95,6 +95,14 @@ impl Store {
         all.find_map(|keys| self.writer(keys, until))
     }
 
+    /// The holder of a lock, and those of the other locked rows that its request wants, each with its anchor. A transaction
+    /// can come more than once.
+    pub fn holders<'a>(&'a self, lock: &'a Lock) -> impl Iterator<Item = (TransactionId, &'a Anchor)> {
+        let records = &self.state.records;
+        let holders = std::iter::once(lock.holder).chain(records.holders(Keys::Range(&lock.wanted)));
+        holders.filter_map(|id| Some((id, &records.all().range((id, 0)..=(id, u32::MAX)).next()?.1.anchor)))
+    }
+
     /// Whether a row or range that this step has read has changed, so that it would not prepare its part now.
     #[must_use]
     pub fn is_outdated(&self, step: &Step) -> bool {

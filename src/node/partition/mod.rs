@@ -17,6 +17,7 @@
 //! * a write that was handed to Raft is answered "not applied" only if Raft says so;
 //! * writes wait while [`ENTRIES_IN_FLIGHT_MAX`] entries of their partition are in flight, and at most 16,384 wait.
 
+mod deferral;
 mod flight;
 mod gauges;
 pub(crate) mod lock_queues;
@@ -88,6 +89,8 @@ struct Proposal {
     writes: Vec<kv::Write>,
     bytes: usize,
     deadline: Instant,
+    /// The end of its [deferral], while that lasts.
+    deferred_until: Option<Instant>,
     /// `None` once the caller has its answer.
     answer: Option<oneshot::Sender<ProposalResult>>,
     /// Counts the writes for as long as they are here.
@@ -266,10 +269,20 @@ impl Partition {
     ///
     /// An error contains the outcome: "not applied" if the write was refused before it was proposed, else "unknown".
     pub async fn write_all(&self, writes: Vec<kv::Write>, permit: WritePermit) -> Vec<Result<CommittedWrite, Error>> {
+        self.write_all_with(writes, permit, &|_| {}).await
+    }
+
+    /// As [`Self::write_all`], and calls `on_lock` with each lock for which a write waits.
+    pub async fn write_all_with(
+        &self,
+        writes: Vec<kv::Write>,
+        permit: WritePermit,
+        on_lock: &(dyn Fn(&kv::Lock) + Sync),
+    ) -> Vec<Result<CommittedWrite, Error>> {
         let permit = Arc::new(permit);
-        let (mut results, locked) = self.write_once(writes, &permit).await;
+        let (mut results, locked) = self.write_once(writes, &permit, None).await;
         if !locked.is_empty() {
-            Box::pin(self.write_when_free(locked, &mut results, &permit)).await;
+            Box::pin(self.write_when_free(locked, &mut results, &permit, on_lock)).await;
         }
         results
     }
@@ -280,10 +293,13 @@ impl Partition {
         mut locked: Vec<(usize, kv::Write)>,
         results: &mut Results,
         permit: &Arc<WritePermit>,
+        on_lock: &(dyn Fn(&kv::Lock) + Sync),
     ) {
         let mut waiter = self.lock_waits().waiter("write", lock_deadline(permit.deadline(), results.len() == 1));
-        let is_free =
-            |write: &kv::Write| self.group.read(|machine, _| machine.store().lock_against(&write.op).is_none());
+        let is_free = |write: &kv::Write| {
+            let lock = self.group.read(|machine, _| machine.store().lock_against(&write.op));
+            lock.inspect(on_lock).is_none()
+        };
         let mut wanted = 0;
         while !locked.is_empty() {
             for (at, _) in &locked[wanted..] {
@@ -294,7 +310,7 @@ impl Partition {
                 return;
             }
             let (places, writes): (Vec<usize>, _) = locked.extract_if(.., |(_, write)| is_free(write)).unzip();
-            let (written, again) = self.write_once(writes, permit).await;
+            let (written, again) = self.write_once(writes, permit, None).await;
             places.iter().zip(written).for_each(|(at, result)| results[*at] = result);
             wanted = locked.len();
             locked.extend(again.into_iter().map(|(at, write)| (places[at], write)));
@@ -306,12 +322,12 @@ impl Partition {
         &self,
         writes: Vec<kv::Write>,
         permit: &Arc<WritePermit>,
+        deferred_until: Option<Instant>,
     ) -> (Results, Vec<(usize, kv::Write)>) {
-        let deadline = permit.deadline();
         let (mut results, mut locked) = (Vec::with_capacity(writes.len()), Vec::new());
         let mut parts = Vec::with_capacity(1);
         for (writes, bytes) in divide_into_entries(writes) {
-            parts.push((writes.len(), self.enqueue(writes, bytes, deadline, permit)));
+            parts.push((writes.len(), self.enqueue(writes, bytes, deferred_until, permit)));
         }
         for (count, enqueued) in parts {
             let result = match enqueued {
@@ -337,14 +353,21 @@ impl Partition {
         &self,
         writes: Vec<kv::Write>,
         bytes: usize,
-        deadline: Instant,
+        deferred_until: Option<Instant>,
         permit: &Arc<WritePermit>,
     ) -> Result<oneshot::Receiver<ProposalResult>, Error> {
         for write in &writes {
             self.counters.write(write.op.first_key(), write.bytes_max() as u64);
         }
         let (answer, receiver) = oneshot::channel();
-        self.queue.push(Proposal { writes, bytes, deadline, answer: Some(answer), _permit: Arc::clone(permit) })?;
+        self.queue.push(Proposal {
+            writes,
+            bytes,
+            deadline: permit.deadline(),
+            deferred_until,
+            answer: Some(answer),
+            _permit: Arc::clone(permit),
+        })?;
         Ok(receiver)
     }
 }

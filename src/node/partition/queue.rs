@@ -4,7 +4,9 @@
 //! its callers itself.
 
 use super::{
-    PartitionContext, Proposal, ProposalResult, explain_write_error, fits,
+    PartitionContext, Proposal, ProposalResult,
+    deferral::Deferrals,
+    explain_write_error, fits,
     flight::{Flight, Links},
     lock_of,
     lock_queues::LockQueues,
@@ -57,6 +59,7 @@ struct State {
     links: Links,
     /// Age of the newest entry in flight at the last sweep.
     flight_age: Duration,
+    deferrals: Deferrals,
 }
 
 /// An entry that was handed to Raft.
@@ -102,7 +105,7 @@ impl WriteQueue {
     ///
     /// # Errors
     /// `OVERLOADED` if too many wait.
-    pub(super) fn push(self: &Arc<Self>, proposal: Proposal) -> Result<(), Error> {
+    pub(super) fn push(self: &Arc<Self>, mut proposal: Proposal) -> Result<(), Error> {
         let (mut state, soon) = (self.state.lock(), Instant::now() + SWEEP_EVERY);
         if state.waiting_writes + proposal.writes.len() > QUEUE_MAX {
             metrics::counter!(telemetry::ADMISSION_REJECTED_TOTAL, "budget" => "partition_queue").increment(1);
@@ -115,10 +118,35 @@ impl WriteQueue {
             }
             state.is_swept = true;
         }
+        proposal.deferred_until.take_if(|_| state.deferrals.has_hurried(&proposal.writes));
         state.waiting_writes += proposal.writes.len();
         state.waiting.push(proposal);
         self.offer(&mut state);
         Ok(())
+    }
+
+    pub(super) fn deferrals<T>(&self, read: impl FnOnce(&Deferrals) -> T) -> T {
+        read(&self.state.lock().deferrals)
+    }
+
+    /// Ends the deferrals that last until `now` at most.
+    pub(super) fn end_deferrals(self: &Arc<Self>, now: Instant) {
+        let mut state = self.state.lock();
+        for proposal in &mut state.waiting {
+            proposal.deferred_until.take_if(|until| *until <= now);
+        }
+        self.offer(&mut state);
+    }
+
+    /// Ends the deferral of the steps of a transaction, also of later ones. Returns whether that is news.
+    pub(super) fn hurry(self: &Arc<Self>, id: kv::TransactionId) -> bool {
+        let state = &mut *self.state.lock();
+        let is_news = state.deferrals.hurry(id);
+        for proposal in &mut state.waiting {
+            proposal.deferred_until.take_if(|_| state.deferrals.has_hurried(&proposal.writes));
+        }
+        self.offer(state);
+        is_news
     }
 
     /// Tells the proposer if there is something to do.
@@ -132,6 +160,9 @@ impl WriteQueue {
     }
 
     fn is_worth_an_entry(&self, state: &State) -> bool {
+        if state.waiting_writes < COLLECTED_WRITES && state.waiting.iter().all(|one| one.deferred_until.is_some()) {
+            return false;
+        }
         let flight = Flight {
             entries: state.in_flight.len(),
             writes: state.in_flight.iter().map(Entry::writes).sum(),
@@ -295,11 +326,13 @@ impl WriteQueue {
             }
         };
         let entry = self.take_entries(&mut state, |entry| entry.number == number).pop();
+        let took = entry.as_ref().map_or(Duration::MAX, |entry| entry.proposed_at.elapsed());
+        state.deferrals.note_entry(took);
         drop(state);
         self.reservations.end_written(writes, &replies);
         self.lock_queues.note_written(writes, &replies);
         let Some(entry) = entry else { return };
-        telemetry::observe(telemetry::RAFT_PROPOSE_TO_APPLY_SECONDS, entry.proposed_at.elapsed().as_secs_f64());
+        telemetry::observe(telemetry::RAFT_PROPOSE_TO_APPLY_SECONDS, took.as_secs_f64());
         assert_eq!(replies.len(), entry.writes(), "kv replies to every write of a command");
         let (mut replies, mut first) = (replies.into_iter(), 0);
         for (count, mut proposal) in entry.proposals {

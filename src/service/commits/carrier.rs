@@ -3,18 +3,18 @@
 //! All steps are safe to repeat. Partitions may be split, merged or moved between two attempts.
 
 use super::{
-    messages::{StepRequest, unanswered},
-    participant::{self, Voted},
+    bundles::{Bundles, Target},
+    messages::unanswered,
+    participant::{self, Urgency, Voted},
     running::Running,
 };
 use futures_util::future::join_all;
 use meridian_base::{
     error::{Error, Outcome, Reason},
-    key::{KeyspaceId, NodeId, PartitionId, Span, Version},
+    key::{KeyspaceId, PartitionId, Span, Version},
 };
 use meridian_kv::{self as kv, Phase, Step, TransactionId, Vote};
 use meridian_node::{Node, Partition};
-use meridian_raft::LogPosition;
 use std::{pin::pin, sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -39,6 +39,7 @@ pub(super) fn ending_deadline(here: &Partition) -> Instant {
 pub(crate) struct Carrier {
     pub(super) node: Arc<Node>,
     pub(super) running: Arc<Running>,
+    pub(super) bundles: Bundles,
 }
 
 /// The keyspace of a step.
@@ -49,11 +50,12 @@ pub(super) struct Destination<'a> {
     pub(super) map_version: u64,
     /// Positions that must all lie in the partition.
     pub(super) within: Option<&'a Span>,
+    pub(super) urgency: Urgency,
 }
 
 impl Destination<'_> {
     pub(super) const fn of(keyspace: KeyspaceId, map_version: u64) -> Self {
-        Self { keyspace, map_version, within: None }
+        Self { keyspace, map_version, within: None, urgency: Urgency::Now }
     }
 }
 
@@ -82,7 +84,8 @@ impl Carrier {
                     let member = || partition.members[attempt / 2 % partition.members.len()].node;
                     let node = leader.filter(|leader| failed != Some(*leader)).unwrap_or_else(member);
                     failed = Some(node);
-                    match self.ask_while_leading(node, partition.id, &step, deadline).await {
+                    let target = Target { node, partition: partition.id, urgency: to.urgency };
+                    match self.ask_while_leading(target, &step, deadline).await {
                         Ok(voted) => return Ok(voted),
                         Err(error) => error,
                     }
@@ -101,17 +104,12 @@ impl Carrier {
     }
 
     /// Asks one node, and waits for as long as it is alive, leads and has a quorum.
-    async fn ask_while_leading(
-        &self,
-        node: NodeId,
-        id: PartitionId,
-        step: &Step,
-        deadline: Instant,
-    ) -> Result<Voted, Error> {
+    async fn ask_while_leading(&self, to: Target, step: &Step, deadline: Instant) -> Result<Voted, Error> {
+        let Target { node, partition: id, .. } = to;
         let routing = self.node.routing();
         let liveness = self.node.liveness();
         let leader_before = routing.leader(id);
-        let mut asked = pin!(self.ask(node, id, step, deadline));
+        let mut asked = pin!(self.ask(to, step, deadline));
         loop {
             if let Ok(answer) = timeout(NODE_CHECK_EVERY, &mut asked).await {
                 return answer;
@@ -126,31 +124,38 @@ impl Carrier {
         }
     }
 
-    async fn ask(&self, node: NodeId, partition: PartitionId, step: &Step, deadline: Instant) -> Result<Voted, Error> {
-        if node == self.node.id() {
-            return self.execute(partition, step.clone(), deadline).await;
+    async fn ask(&self, to: Target, step: &Step, deadline: Instant) -> Result<Voted, Error> {
+        if to.node == self.node.id() {
+            return Box::pin(self.execute(to.partition, step.clone(), to.urgency, deadline)).await;
         }
-        if !self.node.liveness().may_answer(node) {
-            return Err(unanswered(node, &"no contact"));
+        if !self.node.liveness().may_answer(to.node) {
+            return Err(unanswered(to.node, &"no contact"));
         }
-        let request = StepRequest { partition: partition.0, step: step.encode(), ..Default::default() };
-        let reply = request.send(&self.node, node, deadline).await?;
-        let vote = Vote::decode(&reply.vote).map_err(|error| unanswered(node, &error))?;
-        Ok(Voted { vote, partition, node, at: LogPosition { term: reply.term, index: reply.index } })
+        self.bundles.send(&self.node, to, step, deadline).await
+    }
+
+    /// The replica of a partition on this node.
+    pub(super) fn replica(&self, id: PartitionId) -> Result<Arc<Partition>, Error> {
+        self.node.partition(id).ok_or_else(|| {
+            let message = format!("{} has no replica of partition {id}", self.node.id());
+            Error::new(Reason::WrongPartition, message).hint(self.node.hint(id)).outcome(Outcome::NotApplied)
+        })
     }
 
     /// Executes a step that this node or another one has sent to a replica here.
-    pub(super) async fn execute(&self, id: PartitionId, step: Step, deadline: Instant) -> Result<Voted, Error> {
-        let Some(partition) = self.node.partition(id) else {
-            let error =
-                Error::new(Reason::WrongPartition, format!("{} has no replica of partition {id}", self.node.id()));
-            return Err(error.hint(self.node.hint(id)).outcome(Outcome::NotApplied));
-        };
+    pub(super) async fn execute(
+        &self,
+        id: PartitionId,
+        step: Step,
+        urgency: Urgency,
+        deadline: Instant,
+    ) -> Result<Voted, Error> {
+        let partition = self.replica(id)?;
         // A participant asks for the outcome. The question would abort a transaction that is about to be prepared.
         if step.phase == (Phase::Cancel { part: 0 }) && partition.group().is_leader() && self.running.has(step.id) {
             return Ok(Voted::at_once(Vote::Wanted, id, &self.node));
         }
-        participant::propose(&self.node, &partition, step, deadline).await
+        participant::propose(&self.node, &partition, step, urgency, deadline).await
     }
 
     /// Logs a verdict at the anchor, and returns its answer.
@@ -160,9 +165,9 @@ impl Carrier {
         verdict: kv::Verdict,
         deadline: Instant,
     ) -> Result<Voted, Error> {
-        let Transaction { id, outline, map_version } = transaction;
+        let Transaction { id, outline, .. } = transaction;
         let step = Step { id, position: outline.parts[0].head.clone(), phase: Phase::Decide(verdict) };
-        self.send(Destination::of(outline.parts[0].keyspace, map_version), step, deadline).await
+        self.send(transaction.destination(&outline.parts[0]), step, deadline).await
     }
 
     /// Ends the records of these parts. Returns for each the answers of all partitions that have its rows now.
@@ -174,7 +179,8 @@ impl Carrier {
         deadline: Instant,
     ) -> Result<Vec<Vec<Voted>>, Error> {
         let finish = async |part: &kv::Part| {
-            let (to, mut answers) = (Destination::of(part.keyspace, transaction.map_version), Vec::new());
+            let to = transaction.destination(part);
+            let mut answers = Vec::with_capacity(1);
             let mut next = Some(part.span.start.clone());
             while let Some(position) = next.take().filter(|position| part.span.contains(position)) {
                 let voted = self
@@ -199,6 +205,13 @@ pub(super) struct Transaction<'a> {
     pub(super) outline: &'a kv::Outline,
     /// As [`kv::Anchor::map_version`].
     pub(super) map_version: u64,
+    pub(super) urgency: Urgency,
+}
+
+impl Transaction<'_> {
+    const fn destination(&self, part: &kv::Part) -> Destination<'static> {
+        Destination { urgency: self.urgency, ..Destination::of(part.keyspace, self.map_version) }
+    }
 }
 
 /// Whether another attempt, perhaps at another node, can succeed soon.

@@ -9,13 +9,15 @@
 
 use super::{
     carrier::{Carrier, Destination, Transaction, ending_deadline, slack},
-    participant::{self, Voted},
+    hurry,
+    participant::{self, Urgency, Voted},
     running::{Listed, RETRY_MS},
 };
 use crate::convert;
 use futures_util::future::{FutureExt as _, join, join_all};
 use meridian_base::{
     error::{Error, ErrorKind, Outcome, Reason},
+    feature::Level,
     invariant,
     key::{NodeId, PartitionId, Span, Version},
 };
@@ -79,7 +81,12 @@ struct Attempt {
 
 impl Attempt {
     fn transaction(&self) -> Transaction<'_> {
-        Transaction { id: self.listed.id(), outline: &self.plan.outline, map_version: self.map_version }
+        Transaction {
+            id: self.listed.id(),
+            outline: &self.plan.outline,
+            map_version: self.map_version,
+            urgency: Urgency::Now,
+        }
     }
 
     /// The parts that may have a record.
@@ -144,7 +151,7 @@ impl Coordinator {
         }
         let previous_bytes = previous_bytes(&votes);
         match attempt.plan.conclude(&votes) {
-            Conclusion::Replay(answer) => self.replay(&attempt, answer).await,
+            Conclusion::Replay(answer) => Box::pin(self.replay(&attempt, answer)).await,
             _ if previous_bytes > self.request.answer_bytes_max => {
                 self.abort(&attempt, attempt.maybe_prepared().contains(&0)).await?;
                 Err(convert::previous_too_large(previous_bytes, self.request.answer_bytes_max))
@@ -160,7 +167,7 @@ impl Coordinator {
                 self.complete(attempt, verdict).await;
                 Ok(())
             }
-            Conclusion::Decline(verdict, answer) => self.decline(&attempt, verdict, answer).await,
+            Conclusion::Decline(verdict, answer) => Box::pin(self.decline(&attempt, verdict, answer)).await,
             Conclusion::Abort { needs_verdict } => {
                 self.abort(&attempt, needs_verdict).await?;
                 Err(self.why_aborted(&attempt).outcome(Outcome::NotApplied))
@@ -183,8 +190,9 @@ impl Coordinator {
         let (listed, lowest) = self.carrier.running.begin(plan.outline.parts.len(), node.stamp())?;
         let first = plan.prepare(listed.id(), 0, lowest);
         let lock = || group.read(|machine, _| machine.store().lock_against_step(&first));
+        let is_free = || lock().inspect(|lock| hurry(node, &self.anchor, lock)).is_none();
         if let Some(met) = lock().filter(|_| group.is_leader())
-            && !self.anchor.lock_waits().waiter("transaction", until).wait(|| lock().is_none()).await
+            && !self.anchor.lock_waits().waiter("transaction", until).wait(is_free).await
         {
             return Err(met.into());
         }
@@ -193,7 +201,7 @@ impl Coordinator {
         let now = Instant::now();
         let longest = VOTES_MAX + slack(&self.anchor);
         let deadline = now + longest.min(self.request.deadline.saturating_duration_since(now) * 2 / 3);
-        let anchor = participant::propose(node, &self.anchor, first, deadline);
+        let anchor = participant::propose(node, &self.anchor, first, Urgency::Now, deadline);
         let others = || {
             let ask = |(number, part): (usize, &kv::Part)| {
                 let (step, span) = (plan.prepare(listed.id(), number, lowest), part.span.clone());
@@ -216,7 +224,7 @@ impl Coordinator {
 
     /// Logs the commit, and brings it to the participants. If that fails, the keeper goes on.
     async fn complete(&self, attempt: Attempt, verdict: kv::Verdict) {
-        let transaction = attempt.transaction();
+        let mut transaction = Transaction { urgency: self.urgency(&attempt), ..attempt.transaction() };
         let deadline = ending_deadline(&self.anchor);
         let told = verdict.commit;
         let Ok(Voted { vote: Vote::Committed(version), .. }) =
@@ -225,10 +233,20 @@ impl Coordinator {
             return;
         };
         invariant!(told == Some(version), "a transaction has one version: {told:?} and {version}");
+        transaction.urgency = self.urgency(&attempt);
         let parts = self.first_unfinished(transaction, Some(version))..transaction.outline.parts.len();
         if self.carrier.finish(transaction, parts, Some(version), ending_deadline(&self.anchor)).await.is_ok() {
             attempt.listed.confirmed();
         }
+    }
+
+    /// The steps after a commit are deferred unless a request or a watcher may wait for them. Below feature level 6, some
+    /// nodes could not hurry them.
+    fn urgency(&self, attempt: &Attempt) -> Urgency {
+        let may_be_watched = attempt.answers.iter().flatten().any(|voted| voted.keeps_history);
+        let is_awaited = may_be_watched || self.anchor.is_hurried(attempt.listed.id());
+        let may_defer = !is_awaited && self.carrier.node.feature_level().is_at_least(Level::SIXTH);
+        if may_defer { Urgency::Deferred } else { Urgency::Now }
     }
 
     /// 1 if the verdict has ended all of part 0, which is so unless the anchor was split meanwhile. Otherwise 0.

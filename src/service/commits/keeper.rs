@@ -10,7 +10,7 @@
 
 use super::{
     carrier::{Carrier, Destination, Transaction, ending_deadline},
-    participant,
+    participant::{self, Urgency},
     running::Listed,
 };
 use futures_util::future::join_all;
@@ -118,7 +118,8 @@ impl Keeper {
 
 /// Ends a transaction as the successor of its coordinator.
 async fn succeed(carrier: Arc<Carrier>, anchor: Arc<Partition>, listed: Listed, found: kv::Coordination) {
-    let transaction = Transaction { id: listed.id(), outline: &found.outline, map_version: found.map_version };
+    let transaction =
+        Transaction { id: listed.id(), outline: &found.outline, map_version: found.map_version, urgency: Urgency::Now };
     let commit = match found.committed {
         Some(version) => Some(version),
         None => match decide(&carrier, &anchor, transaction).await {
@@ -143,7 +144,7 @@ async fn decide(carrier: &Carrier, anchor: &Partition, transaction: Transaction<
     let cancel = async |part: u32, of: &kv::Part| {
         let step = Step { id: transaction.id, position: of.head.clone(), phase: Phase::Cancel { part } };
         let voted = match part {
-            0 => participant::propose(&carrier.node, anchor, step, deadline).await,
+            0 => participant::propose(&carrier.node, anchor, step, Urgency::Now, deadline).await,
             _ => carrier.send(Destination::of(of.keyspace, transaction.map_version), step, deadline).await,
         };
         voted.ok().map(|voted| voted.vote)
@@ -166,13 +167,14 @@ async fn ask(carrier: Arc<Carrier>, partition: Arc<Partition>, listed: Listed, a
     };
     let position = partition.group().read(|machine, _| machine.store().span().start.clone());
     let finish = Step { id, position, phase: Phase::Finish { commit } };
-    let _failed = participant::propose(&carrier.node, &partition, finish, ending_deadline(&partition)).await;
+    let _failed =
+        participant::propose(&carrier.node, &partition, finish, Urgency::Now, ending_deadline(&partition)).await;
 }
 
 async fn forget(anchor: Arc<Partition>, confirmed: Vec<Listed>) {
     let write = kv::Write { session: None, op: kv::Op::Forget(confirmed.iter().map(Listed::id).collect()) };
     let mut permit = anchor.write_permit(ending_deadline(&anchor));
     if permit.admit(&write, 0).is_ok() {
-        anchor.write_all(vec![write], permit).await;
+        anchor.write_deferred(vec![write], permit).await;
     }
 }

@@ -1,12 +1,15 @@
 //! The bodies of frames of the kind [`Step`](meridian_transport::Kind::Step). From feature level 3 on.
 
+use super::participant::Voted;
 use bytes::Bytes;
 use meridian_base::{
     error::{Error, Outcome, Reason},
-    key::NodeId,
+    key::{NodeId, PartitionId},
 };
+use meridian_kv::{TransactionId, Vote};
 use meridian_node::Node;
 use meridian_proto::v1;
+use meridian_raft::LogPosition;
 use meridian_transport::Kind;
 use prost::Message as _;
 use tokio::time::Instant;
@@ -16,7 +19,7 @@ use tokio::time::Instant;
 pub(super) struct StepRequest {
     #[prost(uint64, tag = "1")]
     pub(super) partition: u64,
-    /// An encoded [`meridian_kv::Step`]. Empty: asks for [`StepReply::findings`] instead.
+    /// An encoded [`meridian_kv::Step`]. A request without steps and without `hurried` asks for [`StepReply::findings`].
     #[prost(bytes = "bytes", tag = "2")]
     pub(super) step: Bytes,
     #[prost(uint32, tag = "3")]
@@ -24,13 +27,47 @@ pub(super) struct StepRequest {
     /// Whether findings may name keys.
     #[prost(bool, tag = "4")]
     pub(super) shows_keys: bool,
+    /// A bundle, instead of `step`. This field and the next two need feature level 6.
+    #[prost(bytes = "bytes", repeated, tag = "5")]
+    pub(super) steps: Vec<Bytes>,
+    /// Whether the steps may wait for the next log entry.
+    #[prost(bool, tag = "6")]
+    pub(super) is_deferred: bool,
+    /// Instead of steps: a request waits for this transaction. There is no reply.
+    #[prost(message, optional, tag = "7")]
+    pub(super) hurried: Option<Hurried>,
+}
+
+/// A [`TransactionId`].
+#[derive(Clone, Copy, PartialEq, prost::Message)]
+pub(super) struct Hurried {
+    #[prost(fixed64, tag = "1")]
+    session_high: u64,
+    #[prost(fixed64, tag = "2")]
+    session_low: u64,
+    #[prost(fixed64, tag = "3")]
+    opened: u64,
+    #[prost(uint64, tag = "4")]
+    sequence: u64,
+}
+
+impl From<TransactionId> for Hurried {
+    fn from(TransactionId { session, opened, sequence }: TransactionId) -> Self {
+        Self { session_high: (session >> 64) as u64, session_low: session as u64, opened, sequence }
+    }
+}
+
+impl From<Hurried> for TransactionId {
+    fn from(Hurried { session_high, session_low, opened, sequence }: Hurried) -> Self {
+        Self { session: u128::from(session_high) << 64 | u128::from(session_low), opened, sequence }
+    }
 }
 
 /// The vote, or an error.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(super) struct StepReply {
-    #[prost(message, optional, tag = "1")]
-    pub(super) error: Option<v1::Error>,
+    #[prost(message, optional, boxed, tag = "1")]
+    pub(super) error: Option<Box<v1::Error>>,
     /// An encoded [`meridian_kv::Vote`].
     #[prost(bytes = "bytes", tag = "2")]
     pub(super) vote: Bytes,
@@ -42,6 +79,33 @@ pub(super) struct StepReply {
     /// Lines about the locks of the partition.
     #[prost(string, repeated, tag = "5")]
     pub(super) findings: Vec<String>,
+    /// One for each step of a bundle.
+    #[prost(message, repeated, tag = "6")]
+    pub(super) replies: Vec<StepReply>,
+    /// As [`Voted::keeps_history`].
+    #[prost(bool, tag = "7")]
+    pub(super) keeps_history: bool,
+}
+
+impl StepReply {
+    pub(super) fn of(voted: Result<Voted, Error>) -> Self {
+        match voted {
+            Ok(Voted { vote, at: LogPosition { term, index }, keeps_history, .. }) => {
+                Self { vote: vote.encode().into(), term, index, keeps_history, ..Self::default() }
+            }
+            Err(error) => Self { error: Some(Box::new((&error).into())), ..Self::default() },
+        }
+    }
+
+    pub(super) fn into_result(mut self) -> Result<Self, Error> {
+        self.error.take().map_or(Ok(self), |error| Err((*error).into()))
+    }
+
+    pub(super) fn into_voted(self, node: NodeId, partition: PartitionId) -> Result<Voted, Error> {
+        let vote = Vote::decode(&self.vote).map_err(|error| unanswered(node, &error))?;
+        let at = LogPosition { term: self.term, index: self.index };
+        Ok(Voted { vote, partition, node, at, keeps_history: self.keeps_history })
+    }
 }
 
 impl StepRequest {
@@ -50,9 +114,8 @@ impl StepRequest {
         let patience = deadline.saturating_duration_since(Instant::now());
         self.patience_ms = u32::try_from(patience.as_millis()).unwrap_or(u32::MAX);
         let answer = node.endpoint().call(to, Kind::Step, self.encode_to_vec().into(), patience).await;
-        let mut reply = StepReply::decode(answer.map_err(|error| unanswered(to, &error))?)
-            .map_err(|error| unanswered(to, &error))?;
-        reply.error.take().map_or(Ok(reply), |error| Err(error.into()))
+        let body = answer.map_err(|error| unanswered(to, &error))?;
+        StepReply::decode(body).map_err(|error| unanswered(to, &error))?.into_result()
     }
 }
 
@@ -65,7 +128,7 @@ pub(super) fn unanswered(to: NodeId, why: &dyn std::fmt::Display) -> Error {
 mod tests {
     use super::*;
     use crate::recorded::is_unchanged;
-    use meridian_kv::{Step, Vote};
+    use meridian_kv::Step;
 
     #[test]
     fn steps_and_votes_of_the_releases_are_unchanged() {

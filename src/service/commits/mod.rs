@@ -8,6 +8,8 @@
 //! | `participant` | puts a step into the log of a partition that this node leads |
 //! | `messages` | what nodes send each other |
 //! | `carrier` | brings a step to the leader of its partition |
+//! | `bundles` | puts the steps for one partition into one frame |
+//! | `hurry` | ends the deferral of the last steps when a request meets their locks |
 //! | `coordinator` | takes a transaction from its first step to its last |
 //! | `keeper` | ends the transactions that have lost their coordinator |
 //! | `findings` | describes the locks of a partition for `meridian partition why` |
@@ -15,9 +17,11 @@
 //!
 //! Only nodes can send steps. The rights of the user were checked for the whole transaction, where it arrived.
 
+mod bundles;
 mod carrier;
 mod coordinator;
 mod findings;
+mod hurry;
 mod keeper;
 mod messages;
 mod participant;
@@ -27,6 +31,7 @@ mod service;
 pub(crate) use carrier::Carrier;
 pub(crate) use coordinator::{Concluded, Coordinator, Request};
 pub use findings::findings;
+pub(crate) use hurry::hurry;
 
 use meridian_env as env;
 use meridian_node::Node;
@@ -35,7 +40,7 @@ use std::sync::Arc;
 
 /// Lets a node take part in transactions, for as long as the result exists.
 pub(crate) fn start(node: Arc<Node>) -> Arc<Carrier> {
-    let carrier = Arc::new(Carrier { node, running: Arc::default() });
+    let carrier = Arc::new(Carrier { node, running: Arc::default(), bundles: bundles::Bundles::default() });
     carrier.node.endpoint().register(Kind::Step, Arc::new(service::Steps(Arc::downgrade(&carrier))));
     env::spawn(keeper::run(Arc::downgrade(&carrier)));
     carrier

@@ -4,6 +4,7 @@ use super::{
     carrier::Carrier,
     findings,
     messages::{StepReply, StepRequest},
+    participant::{self, Urgency},
 };
 use bytes::Bytes;
 use meridian_base::{
@@ -26,10 +27,14 @@ impl Service for Steps {
         let Ok(request) = StepRequest::decode(body) else {
             return tracing::error!(%from, "an unreadable step came; dropped");
         };
+        if let Some(id) = request.hurried {
+            if let Some(partition) = carrier.node.partition(PartitionId(request.partition)) {
+                partition.hurry(id.into());
+            }
+            return;
+        }
         env::spawn(async move {
-            let answer = answer(&carrier, request).await;
-            let answer =
-                answer.unwrap_or_else(|error| StepReply { error: Some((&error).into()), ..Default::default() });
+            let answer = answer(&carrier, request).await.unwrap_or_else(|error| StepReply::of(Err(error)));
             reply.send(answer.encode_to_vec().into());
         });
     }
@@ -37,11 +42,18 @@ impl Service for Steps {
 
 async fn answer(carrier: &Carrier, request: StepRequest) -> Result<StepReply, Error> {
     let partition = PartitionId(request.partition);
-    if request.step.is_empty() {
+    if request.step.is_empty() && request.steps.is_empty() {
         let findings = findings::of_replica(&carrier.node, partition, request.shows_keys);
         return Ok(StepReply { findings, ..Default::default() });
     }
     let deadline = Instant::now() + Duration::from_millis(request.patience_ms.into());
-    let voted = carrier.execute(partition, Step::decode(&request.step)?, deadline).await?;
-    Ok(StepReply { vote: voted.vote.encode().into(), term: voted.at.term, index: voted.at.index, ..Default::default() })
+    let urgency = if request.is_deferred { Urgency::Deferred } else { Urgency::Now };
+    if request.steps.is_empty() {
+        let step = Step::decode(&request.step)?;
+        return Ok(StepReply::of(Box::pin(carrier.execute(partition, step, urgency, deadline)).await));
+    }
+    let steps = request.steps.iter().map(Step::decode).collect::<Result<_, _>>()?;
+    let replica = carrier.replica(partition)?;
+    let votes = participant::propose_all(&carrier.node, &replica, steps, urgency, deadline).await;
+    Ok(StepReply { replies: votes.into_iter().map(StepReply::of).collect(), ..Default::default() })
 }

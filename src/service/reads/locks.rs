@@ -9,13 +9,13 @@
 //! | at a time | can commit at that time or before |
 //! | eventual | none |
 
-use crate::{executor::Call, read_point::Freshness};
+use crate::{commits::hurry, executor::Call, read_point::Freshness};
 use meridian_base::{
     key::Version,
     plant::{Bug, planted},
 };
 use meridian_kv::{self as kv, Keys, NoRows};
-use meridian_node::{LockWaiter, Partition, lock_deadline};
+use meridian_node::{LockWaiter, Node, Partition, lock_deadline};
 use meridian_proto::v1::Consistency;
 use tokio::time::Instant;
 
@@ -31,6 +31,7 @@ enum Awaited {
 
 /// The waits of one read.
 pub(crate) struct ReadLocks<'a> {
+    node: &'a Node,
     partition: &'a Partition,
     awaited: Awaited,
     deadline: Instant,
@@ -52,6 +53,7 @@ impl Call<'_> {
             (None, _) => Awaited::All,
         };
         ReadLocks {
+            node: self.node,
             partition: &self.partition,
             awaited,
             deadline: self.deadline,
@@ -109,8 +111,7 @@ impl ReadLocks<'_> {
         if is_again && self.awaited == Awaited::All {
             waiter.want(&lock.wanted, false);
         }
-        waiter
-            .wait(|| group.read(|machine, _| machine.store().writer(Keys::Range(&lock.wanted), until).is_none()))
-            .await
+        let writer = || group.read(|machine, _| machine.store().writer(Keys::Range(&lock.wanted), until));
+        waiter.wait(|| writer().inspect(|lock| hurry(self.node, self.partition, lock)).is_none()).await
     }
 }

@@ -10,6 +10,7 @@ pub(crate) mod lease_check;
 pub(crate) mod transactions;
 
 use super::{
+    commits::hurry,
     convert::{self, ROUTED_BYTES_MAX},
     executor::{Call, names_other_keyspace, only_for_etcd},
     reads::SLICE_BYTES,
@@ -60,7 +61,8 @@ impl Call<'_> {
             Box::pin(self.node.wait_for_clock(self.deadline)).await;
         }
         let span = Span::of_part("log round");
-        let written = Box::pin(span.run(self.partition.write_all(writes, permit))).await;
+        let on_lock = |lock: &kv::Lock| hurry(self.node, &self.partition, lock);
+        let written = Box::pin(span.run(self.partition.write_all_with(writes, permit, &on_lock))).await;
         if let Some(Ok(first)) = written.first() {
             span.note("meridian.partition", self.partition.id.0 as i64);
             span.note("meridian.log_index", first.at.index as i64);

@@ -4,6 +4,8 @@
 use crate::{
     convert::{self, Rules},
     executor::Call,
+    read_point::Freshness,
+    reads::locks::ReadLocks,
 };
 use bytes::Bytes;
 use meridian_base::{
@@ -12,7 +14,10 @@ use meridian_base::{
 };
 use meridian_client::query;
 use meridian_kv as kv;
-use meridian_proto::v1;
+use meridian_proto::{
+    op::{self, Answer, Op},
+    v1,
+};
 use prost::Message as _;
 
 impl Rules<'_> {
@@ -77,31 +82,73 @@ fn not_applied(failed: kv::Failed) -> v1::TransactReply {
     v1::TransactReply { changed_rows, changed_ranges, unmet_writes, ..Default::default() }
 }
 
+/// Most rows of a verify that shares a bundle.
+const SHORT_VERIFY_ROWS_MAX: usize = 16;
+
+/// Whether this is a verify that can share a bundle: it checks a few rows, and no range.
+pub(crate) fn is_short_verify(op: &Op) -> bool {
+    matches!(op, Op::Verify(op::Verify { request, .. }) if request.ranges.is_empty() && request.checks.len() <= SHORT_VERIFY_ROWS_MAX)
+}
+
 impl Call<'_> {
+    /// Answers verifies with the same options after one leadership check. Returns one answer for each, in order.
+    pub(crate) async fn verifies(&self, requests: Vec<op::Request>) -> Vec<Result<Answer, Error>> {
+        let mut options = None;
+        let checks_of = |request: op::Request| {
+            let Some(Op::Verify(verify)) = request.op else { return Err(op::unknown()) };
+            options = verify.options;
+            self.checks_to_verify(verify.request)
+        };
+        let all: Vec<_> = requests.into_iter().map(checks_of).collect();
+        let point = match self.wait_until_fresh(options).await {
+            Ok(point) => point,
+            Err(error) => return all.into_iter().map(|checks| checks.and_then(|_| Err(error.clone()))).collect(),
+        };
+        let mut locks = self.read_locks(&point, all.len() == 1);
+        let mut answers = Vec::with_capacity(all.len());
+        for checks in all {
+            locks.next_read();
+            answers.push(match checks {
+                Ok(checks) => self.evaluate(&checks, &point, &mut locks).await.map(Box::new).map(Answer::Verify),
+                Err(error) => Err(error),
+            });
+        }
+        answers
+    }
+
     /// Checks what a transaction without writes has read in this partition.
-    pub(crate) async fn verify(
-        &self,
-        checks: v1::TransactRequest,
-        options: Option<v1::ReadOptions>,
-    ) -> Result<v1::TransactReply, Error> {
+    pub(crate) async fn verify(&self, checks: v1::TransactRequest) -> Result<v1::TransactReply, Error> {
+        let checks = self.checks_to_verify(checks)?;
+        let point = self.wait_until_fresh(None).await?;
+        self.evaluate(&checks, &point, &mut self.read_locks(&point, true)).await
+    }
+
+    fn checks_to_verify(&self, checks: v1::TransactRequest) -> Result<kv::Checks, Error> {
         if !checks.writes.is_empty() {
             return Err(Error::new(Reason::Internal, "a check of a transaction has writes"));
         }
         query::check_transaction(&checks, self.rules.limits.batch_items_max, self.rules.limits.batch_bytes_max)?;
-        let checks = self.rules.checks(checks)?;
-        let point = self.wait_until_fresh(options).await?;
-        let mut locks = self.read_locks(&point, true);
+        self.rules.checks(checks)
+    }
+
+    /// Evaluates checks at one moment, when no transaction writes their rows.
+    async fn evaluate(
+        &self,
+        checks: &kv::Checks,
+        point: &Freshness,
+        locks: &mut ReadLocks<'_>,
+    ) -> Result<v1::TransactReply, Error> {
         let (failed, read) = loop {
             let (failed, read) =
-                self.read_store(&point, |store| match store.writer_of_checks(&checks, locks.until(store)) {
+                self.read_store(point, |store| match store.writer_of_checks(checks, locks.until(store)) {
                     Some(lock) => Err(kv::NoRows::Locked(Box::new(lock))),
-                    None => Ok(store.verify(&checks)?),
+                    None => Ok(store.verify(checks)?),
                 });
             if !locks.wait_if_locked(&failed).await {
                 break (failed, read);
             }
         };
-        let failed = self.finish_read(&point, failed)?;
+        let failed = self.finish_read(point, failed)?;
         let applied = failed.is_empty();
         Ok(v1::TransactReply { applied, reads: vec![read], ..not_applied(failed) })
     }

@@ -1,4 +1,4 @@
-//! The checks of transactions over several partitions, beside other transactions.
+//! Transactions over several partitions: their checks beside other transactions, and their last steps.
 
 use crate::{
     client::{DEADLINE, Level, ask, get},
@@ -6,16 +6,23 @@ use crate::{
     world::{Settings, World, simulate},
 };
 use futures_util::future::{join, join_all};
+use meridian_base::feature;
+use meridian_log::memory::SyncTime;
+use meridian_node::Partition;
 use meridian_proto::{
     op::{self, Answer, Op},
     v1::{self, batch_item, condition::Must},
 };
-use std::time::Duration;
+use meridian_transport::memory::Shape;
+use std::{sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep};
 
 crate::scenarios! {
     a_transaction_without_writes_confirms_only_rows_that_exist_together,
     a_row_expires_although_transactions_keep_reading_it,
+    the_last_steps_share_the_entries_of_later_transactions_from_feature_level_6_on,
+    no_request_and_no_watcher_waits_for_a_deferred_step,
+    bundled_steps_and_verifies_get_their_own_answers,
 }
 
 fn check(key: &'static str, must: Must) -> v1::RowCheck {
@@ -109,5 +116,108 @@ fn a_row_expires_although_transactions_keep_reading_it() {
         };
         assert!(join_all((0..24).map(client)).await.into_iter().sum::<u32>() > 24);
         assert!(!get(&world, 1, "k", "a", &Level::Linearizable, DEADLINE).await.unwrap().found);
+    });
+}
+
+/// The leading replica of the partition with this key.
+fn leader(world: &World, key: &str) -> Arc<Partition> {
+    let map = world.map().unwrap();
+    let id = map.locate(map.keyspace_by_name("k").unwrap().id, key.as_bytes()).unwrap().id;
+    world.node(world.leader_of(id).unwrap()).partition(id).unwrap()
+}
+
+fn puts(keys: &[&str]) -> Vec<v1::KeyedItem> {
+    keys.iter().map(|key| write((*key).to_owned(), Some("x"))).collect()
+}
+
+fn the_last_steps_share_the_entries_of_later_transactions_from_feature_level_6_on() {
+    for (feature_level, expected) in [(feature::Level::FIFTH, 300..500), (feature::Level::SIXTH, 200..250)] {
+        simulate(1, Settings { feature_level, ..Settings::default() }, async |world| {
+            two_partitions(&world).await;
+            let entries = || ["a", "z"].iter().map(|key| leader(&world, key).group().applied().index).sum::<u64>();
+            let before = entries();
+            for n in 0..100 {
+                assert!(transact(&world, 1 + n % 3, Vec::new(), puts(&[&format!("a{n}"), &format!("z{n}")])).await);
+            }
+            let added = entries() - before;
+            assert!(expected.contains(&added), "{added} entries at level {feature_level}");
+        });
+    }
+}
+
+/// Commits `a` and `z`, and runs `then` at once. Returns for how long the commit has kept `z` locked after its answer.
+async fn locked_for(world: &World, then: impl Future) -> Duration {
+    sleep(Duration::from_millis(400)).await;
+    let anchor = leader(world, "a").group().replica().node.0;
+    assert!(transact(world, anchor, Vec::new(), puts(&["a", "z"])).await);
+    let began = Instant::now();
+    let holder =
+        || leader(world, "z").group().read(|machine, _| machine.store().open_transactions().next().map(|open| open.id));
+    let first = holder().expect("the client is answered first");
+    let unlocked = async {
+        while holder() == Some(first) {
+            sleep(Duration::from_millis(1)).await;
+        }
+        began.elapsed()
+    };
+    join(unlocked, then).await.0
+}
+
+fn no_request_and_no_watcher_waits_for_a_deferred_step() {
+    // An entry takes at least 12 ms, so each of the two deferrals lasts about 50 ms.
+    let links = Shape::delay(Duration::from_millis(6));
+    let disks = SyncTime { slow_share: 0.0, ..SyncTime::default() };
+    simulate(1, Settings { links, disks, ..Settings::default() }, async |world| {
+        let mut writer = two_partitions(&world).await;
+        for _ in 0..10 {
+            locked_for(&world, async {}).await;
+        }
+        let unhurried = locked_for(&world, async {}).await;
+        assert!((100..200).contains(&unhurried.as_millis()), "{unhurried:?}");
+        let is_hurried = |by: &str, took: Duration| {
+            assert!(took + Duration::from_millis(55) < unhurried, "{by}: {took:?} of {unhurried:?}")
+        };
+        for n in 1..=3 {
+            is_hurried("a get", locked_for(&world, get(&world, n, "k", "z", &Level::Linearizable, DEADLINE)).await);
+            let bounded = v1::ReadOptions {
+                consistency: v1::Consistency::Bounded.into(),
+                max_staleness_ms: 20,
+                ..Default::default()
+            };
+            let scan = v1::ScanRequest {
+                keyspace: "k".into(),
+                prefix: "z".into(),
+                options: Some(bounded),
+                ..Default::default()
+            };
+            is_hurried("a scan of any replica", locked_for(&world, ask(&world, n, Op::Scan(scan), DEADLINE)).await);
+        }
+        is_hurried("a put", locked_for(&world, writer.put("k", "z", "y")).await);
+        for keys in [["z", "b"], ["b", "z"]] {
+            is_hurried("a transaction", locked_for(&world, transact(&world, 1, Vec::new(), puts(&keys))).await);
+        }
+        let watched = leader(&world, "z");
+        let n = watched.group().replica().node.0;
+        world.on(n, meridian_node::hold_history(&world.node(n), &watched, Instant::now() + DEADLINE)).await.unwrap();
+        is_hurried("the history of a watcher", locked_for(&world, async {}).await);
+    });
+}
+
+fn bundled_steps_and_verifies_get_their_own_answers() {
+    let links = Shape::delay(Duration::from_millis(1));
+    simulate(1, Settings { links, ..Settings::default() }, async |world| {
+        let mut writer = two_partitions(&world).await;
+        let version = writer.put("k", "z", "x").await.version;
+        let client = async |n: u64| {
+            let holds = n.is_multiple_of(2);
+            let checks = vec![check("z", Must::Version(version + u64::from(!holds)))];
+            assert_eq!(transact(&world, 1 + n % 3, checks.clone(), Vec::new()).await, holds);
+            let key = format!("z{n}");
+            assert_eq!(transact(&world, 1 + n % 3, checks, puts(&[&format!("a{n}"), &key])).await, holds);
+            assert_eq!(get(&world, 1, "k", &key, &Level::Linearizable, DEADLINE).await.unwrap().found, holds);
+        };
+        let [anchor, other] = ["a", "z"].map(|key| leader(&world, key).group().replica().node);
+        assert_ne!(anchor, other, "steps travel between nodes");
+        join_all((0..120).map(client)).await;
     });
 }
