@@ -32,6 +32,9 @@ pub const SHORT_FRAME_BYTES: usize = 8 << 10;
 const WINDOW_BYTES: (u64, u64) = (256 << 10, 12 << 20);
 /// Added to the round trip for the window, because a busy node is late with its reports.
 const WINDOW_SLACK: Duration = Duration::from_millis(20);
+/// The window for snapshots is at least this many times the bytes of the latest round trip. A new TCP connection doubles
+/// its rate in each round trip, and the mean rate would hold it back. Clients do not wait in this longer queue.
+const BULK_GROWTH: u64 = 4;
 /// A sample of the rate ends after this many bytes or after this time.
 const SAMPLE: (u64, Duration) = (1 << 20, Duration::from_millis(250));
 /// The rate is the mean of this many samples.
@@ -86,6 +89,7 @@ pub struct Link {
     round_trips: Mutex<[Option<Duration>; 2]>,
     /// The call whose long answer is arriving, and when the last part of it came.
     arriving: Mutex<Option<(u64, Instant)>>,
+    part_arrived_at: Mutex<Option<Instant>>,
 }
 
 #[derive(Debug, Default)]
@@ -110,6 +114,29 @@ struct Progress {
     samples: VecDeque<(u64, Duration)>,
     /// Since when the lane is full, and the newest report that shows it.
     full: Option<(Instant, Instant)>,
+    /// Counted only on the lane for snapshots.
+    latest: LatestRoundTrips,
+}
+
+/// The bytes that have arrived in the current round trip, and in the one before.
+#[derive(Debug, Default)]
+struct LatestRoundTrips {
+    ends: Option<Instant>,
+    current: u64,
+    previous: u64,
+}
+
+impl LatestRoundTrips {
+    fn add(&mut self, bytes: u64, now: Instant, round_trip: Duration) {
+        if self.ends.is_none_or(|ends| now >= ends) {
+            *self = Self { ends: Some(now + round_trip), current: 0, previous: self.current };
+        }
+        self.current += bytes;
+    }
+
+    fn bytes_max(&self) -> u64 {
+        self.current.max(self.previous)
+    }
 }
 
 impl Progress {
@@ -181,6 +208,9 @@ impl Link {
         if let Some(before) = progress.moved_at.replace(now).filter(|_| progress.was_backed_up) {
             progress.add_sample(bytes, now - before);
         }
+        if lane == LaneId::Bulk {
+            progress.latest.add(bytes, now, self.round_trip());
+        }
         progress.was_backed_up = self.is_backed_up(lane);
         let is_full = |rate| meter.backlog() > carried_in(self.round_trip() + FULL_FROM, rate);
         if progress.was_backed_up && progress.bytes_per_s().is_some_and(is_full) {
@@ -203,6 +233,11 @@ impl Link {
     pub(crate) fn record_round_trip(&self, time: Duration) {
         let mut times = self.round_trips.lock();
         *times = [times[1], Some(time)];
+    }
+
+    /// A part of any frame has arrived from the other node.
+    pub(crate) fn note_part(&self) {
+        *self.part_arrived_at.lock() = Some(Instant::now());
     }
 
     /// A part of the answer to a call has arrived from the other node.
@@ -257,9 +292,15 @@ impl Link {
         self.arriving.lock().filter(|(of, _)| *of == call).map(|(_, at)| at)
     }
 
+    /// When a part of a frame last came from the other node. On a thin link, whole frames can be seconds apart.
+    pub fn part_arrived_at(&self) -> Option<Instant> {
+        *self.part_arrived_at.lock()
+    }
+
     fn window(&self, lane: LaneId) -> u64 {
-        let rate = self.bytes_per_s(lane).unwrap_or(0);
-        carried_in(2 * (self.round_trip() + WINDOW_SLACK), rate).clamp(WINDOW_BYTES.0, WINDOW_BYTES.1)
+        let progress = self.meter(lane).progress.lock();
+        let by_rate = carried_in(2 * (self.round_trip() + WINDOW_SLACK), progress.bytes_per_s().unwrap_or(0));
+        by_rate.max(BULK_GROWTH * progress.latest.bytes_max()).clamp(WINDOW_BYTES.0, WINDOW_BYTES.1)
     }
 
     /// Waits until a frame of this length may be sent: until all that was queued before fits into the window. The wait
@@ -370,6 +411,18 @@ mod tests {
             assert_eq!(figures.round_trip, Some(SECOND / 10));
             sleep(2 * SECOND).await;
             assert_eq!(link.figures().full_for, Duration::ZERO);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_window_for_snapshots_stays_ahead_of_a_new_tcp_connection() {
+        let link = Link::default();
+        link.record_round_trip(SECOND / 10);
+        link.count_queued(LaneId::Bulk, 50 << 20);
+        for bytes in (14..=22).map(|doublings| 1 << doublings) {
+            assert!(link.window(LaneId::Bulk) >= bytes, "{bytes}");
+            sleep(SECOND / 10).await;
+            link.count_delivered(LaneId::Bulk, bytes);
         }
     }
 

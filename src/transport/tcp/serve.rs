@@ -197,6 +197,9 @@ impl FrameServer {
                 self.outgoing.local.levels.cluster.admit(accepted.from, accepted.highest)?;
                 with_timeout(wire::write_message(stream, &[])).await?;
             }
+            if !buffer.is_empty() {
+                link.note_part();
+            }
             if let Some(call) = wire::begun_answer(&buffer) {
                 link.note_arriving(call);
             }
