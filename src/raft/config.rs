@@ -18,9 +18,9 @@ pub struct RaftConfig {
     /// Time between two heartbeats of a leader.
     pub heartbeat_ms: u64,
     /// Time after which a follower campaigns. The end of the range is the leader's lease. When the lease is over, a
-    /// follower waits for a random time from this range. So a leader that is silent is replaced between `end + start`
-    /// and `2 × end` after its last message, and one whose process has died at once, or after `end` if it has
-    /// served `lease` reads (`replica::campaign`).
+    /// follower waits for a random time from this range. So a leader is replaced between `end + start` and `2 × end`
+    /// after its last message. If its whole node is silent, that takes about `end`. If its process has died, it is
+    /// replaced at once, or after `end` if it has served `lease` reads (`replica::campaign`).
     pub election_ms: Range<u64>,
     /// A group sleeps when nothing was asked of it for this long; see `idle`. With 0 it never sleeps.
     pub sleep_after_ms: u64,

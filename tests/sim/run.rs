@@ -99,6 +99,12 @@ pub(crate) fn run(plan: &Plan, keep_trace: bool) -> Outcome {
 
 /// The rate of snapshots in plans with tight transfers. They then take long enough to meet each other, and faults.
 const TIGHT_BYTES_PER_S: u64 = 128 << 10;
+/// The same in plans whose partitions have megabytes. Several copies of them must pass within [`RESTS_WITHIN`].
+const TIGHT_LARGE_BYTES_PER_S: u64 = 1 << 20;
+
+const fn tight_bytes_per_s(plan: &Plan) -> u64 {
+    if plan.room.past || plan.room.disks.is_some() { TIGHT_LARGE_BYTES_PER_S } else { TIGHT_BYTES_PER_S }
+}
 
 fn settings(plan: &Plan, keep_trace: bool) -> Settings {
     let us = Duration::from_micros;
@@ -113,7 +119,7 @@ fn settings(plan: &Plan, keep_trace: bool) -> Settings {
             snapshot_bytes,
             log_keep_bytes,
             log_bytes_max,
-            snapshot_bytes_per_s: plan.raft.has_tight_transfers.then_some(TIGHT_BYTES_PER_S),
+            snapshot_bytes_per_s: plan.raft.has_tight_transfers.then_some(tight_bytes_per_s(plan)),
             free_memory_max: if plan.raft.has_tight_transfers { 0 } else { u64::MAX },
             busy_from: if plan.raft.is_soon_busy { (1, 1) } else { RaftConfig::default().busy_from },
             ..RaftConfig::default()

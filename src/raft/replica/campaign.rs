@@ -1,6 +1,6 @@
-//! Replaces a leader whose process has died. This takes less time than to replace a leader that is only silent.
+//! Replaces a leader whose process has died, or whose node has fallen silent.
 //!
-//! A silent leader may only be slow, so openraft's followers wait for a lease and an election timeout. But when a process
+//! A late leader may only be slow, so openraft's followers wait for a lease and an election timeout. But when a process
 //! dies, its connections end at once. A follower then suspects its leader, and does two things at the same time:
 //!
 //! * It asks the leader over a new connection. An answer ends the suspicion.
@@ -11,6 +11,9 @@
 //! The follower campaigns when the new connection has failed and a quorum has granted pre-votes. Meanwhile it
 //! [holds](super::failover) the requests that need a leader, so that clients need not poll.
 //!
+//! A follower also suspects a leader whose whole node has been [silent](super::silence) for a lease. Then it only asks for
+//! pre-votes, and any frame from that node ends the suspicion.
+//!
 //! Safety does not depend on this: a vote counts as always, and the promise decides whether it is granted early.
 
 use crate::{
@@ -19,7 +22,10 @@ use crate::{
     types::{Leadership, Types, Vote},
 };
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
-use meridian_base::key::{NodeId, Replica, ReplicaId};
+use meridian_base::{
+    key::{NodeId, Replica, ReplicaId},
+    plant::{Bug, planted},
+};
 use meridian_env as env;
 use meridian_transport::{Kind, tcp::BACKOFF};
 use openraft::raft::VoteRequest;
@@ -46,9 +52,17 @@ const HOLD_MAX: Duration = Duration::from_millis(300);
 /// A suspicion ends after this many leases. The next connection that fails begins another.
 const SUSPICION_LEASES: u32 = 4;
 
-/// A leader whose connection has ended.
+/// Why a node may be gone.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Sign {
+    ConnectionEnded,
+    Silence,
+}
+
+/// A leader that may be gone.
 #[derive(Clone, Copy)]
 struct Suspect {
+    sign: Sign,
     leader: Replica,
     vote: Vote,
 }
@@ -60,14 +74,26 @@ impl Suspect {
 }
 
 impl RunningReplica {
-    /// Begins a failover if a connection to the leader's node has ended.
-    pub(crate) fn connection_ended(self: &Arc<Self>, node: NodeId) {
+    /// Returns the node of the present leader when it falls silent.
+    pub(super) async fn until_leader_is_silent(&self) -> NodeId {
+        let leader = self.leadership.borrow().leader;
+        let Some(leader) = leader.filter(|leader| leader.node != self.me.node && !planted(Bug::SleepsOnAlone)) else {
+            return std::future::pending().await;
+        };
+        self.hub.silences.until_next(leader.node).await;
+        leader.node
+    }
+
+    /// Begins a failover if the leader is on `node`.
+    pub(super) fn replace_leader(self: &Arc<Self>, node: NodeId, sign: Sign) {
         let known = *self.leadership.borrow();
         let Some(leader) = known.leader.filter(|leader| leader.node == node && leader.id != self.me.id) else { return };
-        if !self.failover.begin(known, self.server.promise.runs_until().is_none()) {
+        // After a silence, it may be this node that is disconnected. Its requests have waited long enough.
+        let is_quick = sign == Sign::ConnectionEnded && self.server.promise.runs_until().is_none();
+        if !self.failover.begin(known, is_quick) {
             return;
         }
-        let suspect = Suspect { leader, vote: Vote::new_committed(known.term, leader.id.0) };
+        let suspect = Suspect { sign, leader, vote: Vote::new_committed(known.term, leader.id.0) };
         self.server.promise.suspect(Some(suspect.vote));
         let running = Arc::clone(self);
         env::spawn(async move {
@@ -93,15 +119,21 @@ impl RunningReplica {
 
     /// Returns when the leader has answered, or when this replica has left its term.
     async fn suspect_until_settled(&self, suspect: Suspect) {
-        let is_gone = AtomicBool::new(false);
+        let is_gone = AtomicBool::new(suspect.sign == Sign::Silence);
         let mut leadership = self.leadership.subscribe();
         let replaced = async {
             while *leadership.borrow_and_update() == suspect.leadership() && leadership.changed().await.is_ok() {}
         };
+        let is_back = async {
+            match suspect.sign {
+                Sign::ConnectionEnded => self.until_leader_answers(suspect, &is_gone).await,
+                Sign::Silence => self.hub.silences.until_over(suspect.leader.node).await,
+            }
+        };
         tokio::select! {
             biased;
             () = replaced => {}
-            () = self.until_leader_answers(suspect, &is_gone) => {}
+            () = is_back => {}
             () = self.keep_campaigning(suspect, &is_gone) => {}
         }
     }
@@ -215,7 +247,11 @@ impl RunningReplica {
         if promise.yields() || self.log.vote() != Some(suspect.vote) {
             return;
         }
-        tracing::info!(group = %self.group, replica = %self.me.id, node = %suspect.leader.node, "the leader's process is gone: campaigning");
+        let why = match suspect.sign {
+            Sign::ConnectionEnded => "the leader's process is gone",
+            Sign::Silence => "the leader's node is silent",
+        };
+        tracing::info!(group = %self.group, replica = %self.me.id, node = %suspect.leader.node, "{why}: campaigning");
         // A second campaign would interrupt this one while its vote is being saved.
         promise.yield_for(self.hub.config.lease());
         self.reads.sleeper.wake();

@@ -18,6 +18,7 @@ use crate::{
     reads::shared_checks::{Question, SharedChecks},
     replica::{
         compactor::{Compactions, Compactor},
+        silence::Silences,
         snapshot_rule::Room,
     },
     storage::snapshots::DamagedSnapshots,
@@ -50,6 +51,8 @@ use tokio::sync::{Semaphore, mpsc};
 pub(crate) struct Request {
     /// Kind of the request.
     pub kind: Kind,
+    /// The node that sends it.
+    pub node: NodeId,
     /// The replicas that send and receive it.
     pub address: Address,
     /// The content, which follows the address.
@@ -112,6 +115,7 @@ pub struct RaftHub {
     pub(crate) damaged_snapshots: DamagedSnapshots,
     pub(crate) next_number: Arc<AtomicU64>,
     pub(crate) idle: Arc<IdleGroups>,
+    pub(super) silences: Arc<Silences>,
     pub(crate) checks: Arc<SharedChecks>,
     pub(crate) load: Arc<NodeLoad>,
     routes: Routes,
@@ -158,6 +162,7 @@ impl RaftHub {
         let idle = IdleGroups::start(&endpoint, &config, Arc::clone(&leases));
         Ok(Arc::new(Self {
             checks: SharedChecks::new(Arc::clone(&endpoint)),
+            silences: Silences::start(&endpoint, config.lease()),
             load: NodeLoad::new(config.busy_from),
             endpoint,
             compactor: Compactor::start(&config, &engine),
@@ -308,7 +313,7 @@ impl Service for RequestRouter {
             Some(route) if route.replica == address.to => route.queue.clone(),
             _ => return reply.send(Status::Unknown.body()),
         };
-        let refused = match queue.try_send(Request { kind: self.kind, address, body, reply }) {
+        let refused = match queue.try_send(Request { kind: self.kind, node: from, address, body, reply }) {
             Ok(()) => return,
             Err(mpsc::error::TrySendError::Full(request)) => (request, Status::Busy),
             Err(mpsc::error::TrySendError::Closed(request)) => (request, Status::Unknown),

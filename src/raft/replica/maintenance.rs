@@ -1,10 +1,11 @@
 //! Opens a replica, and looks after it while it runs.
 //!
 //! Each replica has one task, which runs no timer. It publishes who leads the group, and lets the replica campaign when the
-//! leader's process has died (`campaign`). Snapshots and purges are the job of the node's `compactor`.
+//! leader's process has died or is silent (`campaign`). Snapshots and purges are the job of the node's `compactor`.
 
 use crate::{
     replica::{
+        campaign::Sign,
         hub::{RaftHub, Voter},
         running::{OpenError, RunningReplica},
         seed, server,
@@ -105,7 +106,8 @@ impl RunningReplica {
                     }
                 }
                 // It fails only if this task has missed some nodes. A node that stays away is reported again.
-                node = ended.recv() => node.into_iter().for_each(|node| self.connection_ended(node)),
+                node = ended.recv() => node.into_iter().for_each(|node| self.replace_leader(node, Sign::ConnectionEnded)),
+                node = self.until_leader_is_silent() => self.replace_leader(node, Sign::Silence),
             }
         }
         if !self.stopping.swap(true, Ordering::AcqRel) {

@@ -2,6 +2,7 @@
 //!
 //! * [`snapshot_rule`] and [`purge_rule`]: when a replica takes a snapshot, and how far it purges its log;
 //! * [`compactor`]: the task of a node that applies these rules;
+//! * [`silence`]: notices that a leader's node sends nothing;
 //! * [`hub`]: what all replicas of a node share;
 //! * [`seed`] and [`recover`]: work on the stored data of a replica that is not running;
 //! * [`promise`]: when a follower may vote before the lease is over;
@@ -10,9 +11,11 @@
 //! * [`purge`]: what a replica does for the compactor;
 //! * [`failover`]: holds requests while a leader is replaced;
 //! * [`receiving`]: takes the pieces of snapshots;
-//! * [`campaign`]: replaces a leader soon after its process has died;
+//! * [`abandoned`]: ends a transfer whose sender will not finish it;
+//! * [`campaign`]: replaces a leader soon after its process has died or its node has fallen silent;
 //! * [`maintenance`]: opens a replica and looks after it.
 
+mod abandoned;
 pub(crate) mod campaign;
 pub(crate) mod compactor;
 pub(crate) mod failover;
@@ -26,4 +29,5 @@ pub(crate) mod recover;
 pub(crate) mod running;
 pub(crate) mod seed;
 pub(crate) mod server;
+mod silence;
 pub(crate) mod snapshot_rule;

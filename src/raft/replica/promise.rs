@@ -2,7 +2,8 @@
 //!
 //! openraft's follower refuses all votes for one lease after each message of its leader. Only `lease` reads need that.
 //! So an append request says whether the leader wants this *promise*. A follower without a running promise may vote at
-//! once if it *suspects* its leader: the connection has ended, and the leader has not answered since ([`super::campaign`]).
+//! once if it *suspects* its leader: the connection has ended or fallen silent, and the leader has not answered since
+//! ([`super::campaign`]).
 //!
 //! A suspicion can be wrong, because a proxy or a firewall closes connections, too. Safety rests on the promise alone.
 //! openraft's own lease is never shortened, so a wrong suspicion leaves no trace.

@@ -140,7 +140,7 @@ impl Compacted for RunningReplica {
         let applied = self.cell.applied_index().applied();
         let is_any_absent = self.is_any_member_absent();
         self.guess.lock().next_round(applied, self.reads.sleeper.is_asleep(), is_any_absent);
-        self.server.forget_stalled();
+        self.look_after_transfer();
     }
 
     fn facts(&self) -> Option<ReplicaFacts> {

@@ -4,8 +4,8 @@
 //! its newest snapshot again.
 //!
 //! Invariants:
-//! * One snapshot is received at a time: a new transfer replaces the one before it. A transfer that stalls is
-//!   forgotten. A piece that arrives twice is taken once.
+//! * One snapshot is received at a time: a new transfer replaces the one before it. A transfer that stalls or is
+//!   [abandoned](super::abandoned) is forgotten. A piece that arrives twice is taken once.
 //! * A transfer keeps its [`Place`] until the rows that it has replaced are freed.
 
 use crate::{
@@ -22,7 +22,7 @@ use crate::{
     types::{SnapshotMeta, Vote},
 };
 use bytes::Bytes;
-use meridian_base::key::{PartitionId, ReplicaId};
+use meridian_base::key::{PartitionId, Replica};
 use std::{io, sync::Arc, time::Duration};
 use tokio::{sync::Mutex, time::Instant};
 
@@ -42,10 +42,19 @@ pub(crate) struct Receiving {
     transfer: Mutex<Option<Transfer>>,
 }
 
+/// Identifies a transfer.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) struct Origin {
+    pub(super) sender: Replica,
+    /// The vote by which the sender leads.
+    pub(super) vote: Vote,
+    /// The sender's number of the transfer.
+    number: u64,
+}
+
 /// The snapshot that is being received, or the last one that was.
 struct Transfer {
-    /// The sender, and its number of the transfer.
-    id: (ReplicaId, u64),
+    origin: Origin,
     /// When the latest piece arrived.
     at: Instant,
     stage: Stage,
@@ -60,8 +69,12 @@ enum Stage {
 }
 
 impl Transfer {
-    fn new(id: (ReplicaId, u64), stage: Stage) -> Self {
-        Self { id, at: Instant::now(), stage }
+    fn new(origin: Origin, stage: Stage) -> Self {
+        Self { origin, at: Instant::now(), stage }
+    }
+
+    const fn is_running(&self) -> bool {
+        matches!(self.stage, Stage::Running(..))
     }
 
     /// Ends the transfer. Returns its place if the next one may take it over.
@@ -94,10 +107,10 @@ impl Receiving {
     ///
     /// # Errors
     /// When the snapshot is damaged or cannot be stored. Then the transfer is over.
-    pub(crate) async fn take_piece(&self, raft: &Raft, from: ReplicaId, piece: SnapshotPiece) -> io::Result<Bytes> {
+    pub(crate) async fn take_piece(&self, raft: &Raft, sender: Replica, piece: SnapshotPiece) -> io::Result<Bytes> {
         let mut transfer = self.transfer.lock().await;
-        let id = (from, piece.transfer);
-        match transfer.as_ref().filter(|known| known.id == id).map(|known| &known.stage) {
+        let origin = Origin { sender, vote: piece.vote, number: piece.transfer };
+        match transfer.as_ref().filter(|known| known.origin == origin).map(|known| &known.stage) {
             Some(Stage::Installing) => return Ok(messages::encode_piece_response(None)),
             Some(Stage::Installed(vote)) => return Ok(messages::encode_piece_response(Some(vote))),
             Some(Stage::Running(incoming, _)) if incoming.offset >= piece.end() && incoming.offset > piece.offset => {
@@ -107,7 +120,7 @@ impl Receiving {
             None | Some(Stage::Waiting(_)) if piece.offset == 0 => {
                 let stage = self.begin(transfer.take(), &piece).await?;
                 let refusal = refusal(&stage, &piece);
-                *transfer = Some(Transfer::new(id, stage));
+                *transfer = Some(Transfer::new(origin, stage));
                 if let Some(status) = refusal {
                     return Ok(status.body());
                 }
@@ -120,16 +133,16 @@ impl Receiving {
         place.count(piece.content.len() as u64);
         incoming.feed(piece.content).await?;
         if !piece.last {
-            *transfer = Some(Transfer::new(id, Stage::Running(incoming, place)));
+            *transfer = Some(Transfer::new(origin, Stage::Running(incoming, place)));
             return Ok(messages::encode_piece_response(None));
         }
-        *transfer = Some(Transfer::new(id, Stage::Installing));
+        *transfer = Some(Transfer::new(origin, Stage::Installing));
         drop(transfer);
         let installed = install(raft, piece.vote, piece.meta, incoming).await;
         drop(place);
         let mut transfer = self.transfer.lock().await;
-        if transfer.as_ref().is_some_and(|known| known.id == id) {
-            *transfer = installed.as_ref().ok().map(|vote| Transfer::new(id, Stage::Installed(*vote)));
+        if transfer.as_ref().is_some_and(|known| known.origin == origin) {
+            *transfer = installed.as_ref().ok().map(|vote| Transfer::new(origin, Stage::Installed(*vote)));
         }
         installed.map(|vote| messages::encode_piece_response(Some(&vote)))
     }
@@ -156,6 +169,19 @@ impl Receiving {
         if let Ok(mut transfer) = self.transfer.try_lock() {
             let has_place = |one: &Transfer| matches!(one.stage, Stage::Waiting(_) | Stage::Running(..));
             transfer.take_if(|one| has_place(one) && one.at.elapsed() > STALLED_AFTER);
+        }
+    }
+
+    /// The running transfer, if it has had no piece for this long.
+    pub(super) fn paused_for(&self, time: Duration) -> Option<Origin> {
+        let transfer = self.transfer.try_lock().ok()?;
+        transfer.as_ref().filter(|one| one.is_running() && one.at.elapsed() >= time).map(|one| one.origin)
+    }
+
+    /// Forgets this transfer if it still runs, and frees its rows and its place.
+    pub(super) async fn forget(&self, origin: Origin) {
+        if self.transfer.lock().await.take_if(|one| one.is_running() && one.origin == origin).is_some() {
+            tracing::info!(group = %self.group, from = %origin.sender.node, "dropping a snapshot that its sender has abandoned");
         }
     }
 

@@ -137,7 +137,7 @@ fn in_order(sessions: &mut Sessions, mut request: Request) -> Option<Request> {
 }
 
 async fn answer(server: Arc<Server>, request: Request) {
-    let Request { kind, address, body, reply } = request;
+    let Request { kind, node, address, body, reply } = request;
     if !matches!(kind, Kind::RaftPreVote | Kind::ReadIndex) {
         server.reads.sleeper.wake();
     }
@@ -147,7 +147,7 @@ async fn answer(server: Arc<Server>, request: Request) {
         Kind::RaftPreVote => server.pre_vote(body, reply).await,
         Kind::RaftTransfer => server.transfer(body, reply).await,
         // Boxed, because its state is the largest, and would be allocated for each append.
-        Kind::RaftSnapshot => Box::pin(server.piece(address.from, body, reply)).await,
+        Kind::RaftSnapshot => Box::pin(server.piece(Replica { id: address.from, node }, body, reply)).await,
         Kind::ReadIndex => server.read_index(address.from, body, reply).await,
         _ => Ok(()),
     };
@@ -293,21 +293,16 @@ impl Server {
         Ok(())
     }
 
-    async fn piece(&self, from: ReplicaId, body: RaftDecoder, reply: Reply) -> Result<(), DecodeError> {
+    async fn piece(&self, from: Replica, body: RaftDecoder, reply: Reply) -> Result<(), DecodeError> {
         let piece = messages::decode_piece(body)?;
         reply.send(match self.receiving.take_piece(&self.raft, from, piece).await {
             Ok(body) => body,
             Err(error) => {
-                tracing::warn!(%from, %error, "snapshot refused");
+                tracing::warn!(from = %from.id, %error, "snapshot refused");
                 Status::Failed.body()
             }
         });
         Ok(())
-    }
-
-    /// Forgets a transfer that has stalled.
-    pub(crate) fn forget_stalled(&self) {
-        self.receiving.forget_stalled();
     }
 }
 

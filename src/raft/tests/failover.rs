@@ -1,8 +1,10 @@
-//! Leaders whose connections end: because they have died, or although they live.
+//! Leaders whose connections end or fall silent: because they have died, or although they live.
 
 use super::world::{World, eventually, pair, within};
 use crate::{LeadershipCheck, WriteError};
+use bytes::Bytes;
 use meridian_base::key::NodeId;
+use meridian_transport::Kind;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
@@ -135,4 +137,72 @@ async fn a_leader_stops_asking_for_leases_when_their_reads_end() {
         sleep(SECOND).await;
     }
     assert!(failover_time(&mut world).await < SECOND / 8);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_silent_leader_is_replaced_after_one_lease_by_one_election() {
+    for (voters, sleeps) in [(3, false), (5, false), (3, true)] {
+        for seed in 0..5 {
+            let mut world = World::at_latest_level(voters, seed).await;
+            let term = world.groups[&1].leadership().term;
+            world.groups[&1].read_index(LeadershipCheck::Lease, within(100)).await.unwrap();
+            if sleeps {
+                eventually("it sleeps", || world.groups.values().all(crate::Group::is_asleep)).await;
+            }
+            world.isolate(1);
+            let began = Instant::now();
+            let old = world.groups.remove(&1).unwrap();
+            eventually("another leads", || world.groups.values().any(crate::Group::is_leader)).await;
+            assert!(old.read_index(LeadershipCheck::Lease, within(5)).await.is_err(), "two replicas serve reads");
+            world.write("after", 1).await;
+            assert!(began.elapsed() < SECOND, "{voters} voters, seed {seed}: {:?}", began.elapsed());
+            sleep(3 * SECOND).await;
+            assert_eq!(world.groups[&2].leadership().term, term + 1);
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_leader_stays_after_a_silence_that_is_short_for_its_links_or_that_only_one_follower_hears() {
+    for (round_trip_ms, deaf, silence_ms) in [(2, [2, 3].as_slice(), 600), (100, &[2, 3], 1_100), (2, &[3], 10_000)] {
+        let world = World::at_latest_level(3, 0).await;
+        let before = world.groups[&1].leadership();
+        for follower in [2, 3] {
+            world.set_round_trip(1, follower, round_trip_ms);
+        }
+        sleep(SECOND).await;
+        deaf.iter().for_each(|n| world.network.block(NodeId(1), NodeId(*n)));
+        sleep(Duration::from_millis(silence_ms)).await;
+        world.network.heal_all();
+        sleep(3 * SECOND).await;
+        assert_eq!(world.groups[&1].leadership(), before, "{silence_ms} ms");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_leader_whose_node_still_pings_gets_the_whole_election_timeout() {
+    let mut world = World::at_latest_level(3, 0).await;
+    let before = world.groups[&2].leadership();
+    world.crash(1).await;
+    world.start(1);
+    let endpoint = &world.nodes[&1].process.as_ref().unwrap().hub.endpoint;
+    for _ in 0..5 {
+        for follower in [2, 3] {
+            endpoint.cast(NodeId(follower), Kind::Ping, Bytes::new()).unwrap();
+        }
+        sleep(SECOND / 4).await;
+    }
+    assert_eq!(world.groups[&2].leadership(), before);
+    world.write("after", 1).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn followers_do_not_count_their_own_pause_as_silence() {
+    let world = World::at_latest_level(3, 0).await;
+    let before = world.groups[&2].leadership();
+    world.isolate(1);
+    sleep(SECOND / 10).await;
+    tokio::time::advance(SECOND).await;
+    sleep(SECOND / 5).await;
+    assert_eq!(world.groups[&2].leadership(), before);
 }

@@ -81,7 +81,7 @@ async fn send_first_piece(world: &World, transfer: u64) -> Status {
         offset: 0,
         last: false,
         snapshot_bytes: None,
-        vote: Vote::new_committed(1, 1),
+        vote: Vote::new_committed(world.groups[&1].status().term, 1),
         meta: SnapshotMeta::default(),
         content: content.into(),
     };
@@ -106,4 +106,37 @@ async fn a_sender_that_tells_no_size_is_refused_until_there_is_room_and_loses_it
     assert!(incoming.running == 1 && incoming.held_bytes >= PIECE_BYTES as u64, "{incoming:?}");
     sleep(STALLED_AFTER + 6 * SECOND).await;
     assert_eq!(intake.incoming(), Incoming::default());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_transfer_keeps_its_place_only_while_its_sender_leads() {
+    for restarts in [false, true] {
+        let (mut world, intake) = with_blank_replica().await;
+        assert_eq!(send_first_piece(&world, 1).await, Status::Ok);
+        let next = other_transfer(&intake).await;
+        let is_admitted_within = async |seconds| {
+            for _ in 0..seconds {
+                if next.admitted(SIZE, within(1_000)).await {
+                    return true;
+                }
+            }
+            false
+        };
+        assert!(!is_admitted_within(20).await, "the sender may only be slow");
+        world.crash(1).await;
+        if restarts {
+            world.restart(1).await;
+        }
+        assert!(is_admitted_within(9).await, "restarts: {restarts}");
+        assert_eq!(intake.incoming().held_bytes, 0);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_transfer_outlasts_a_disconnection_if_no_other_waits() {
+    let (world, intake) = with_blank_replica().await;
+    assert_eq!(send_first_piece(&world, 1).await, Status::Ok);
+    world.isolate(1);
+    sleep(20 * SECOND).await;
+    assert_eq!(intake.incoming().running, 1);
 }

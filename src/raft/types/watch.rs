@@ -132,6 +132,11 @@ impl<T> Sender<T> {
     pub fn subscribe(&self) -> Receiver<T> {
         self.0.receiver(self.0.version.load(Ordering::Acquire))
     }
+
+    /// Whether any receiver is left.
+    pub(crate) fn has_receivers(&self) -> bool {
+        self.0.receivers.load(Ordering::Acquire) > 0
+    }
 }
 
 impl<T> Clone for Sender<T> {
