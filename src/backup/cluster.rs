@@ -9,7 +9,7 @@ use super::{
     Missing, SavedQuota,
     manifest::{Binary, Shape},
 };
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, try_join};
 use meridian_base::{
     error::{Error, ErrorKind, Reason},
     key::{KeyspaceId, VERSION_COUNTER_BITS},
@@ -115,7 +115,7 @@ impl Connected {
 impl Cluster for Connected {
     fn absent(&self) -> BoxFuture<'_, Result<Vec<Missing>, Error>> {
         Box::pin(async move {
-            let admin = self.client.admin();
+            let admin = self.client.admin().sharing_connection();
             let incomplete = self.insist(|| admin.incomplete_keyspaces()).await?;
             let map = self.client.router().routing().map();
             let mut absent = Vec::new();
@@ -130,7 +130,7 @@ impl Cluster for Connected {
 
     fn quotas(&self) -> BoxFuture<'_, Result<Vec<SavedQuota>, Error>> {
         Box::pin(async move {
-            let admin = self.client.admin();
+            let admin = self.client.admin().sharing_connection();
             Ok(self.insist(|| admin.quotas()).await?.into_iter().map(SavedQuota::of).collect())
         })
     }
@@ -173,9 +173,10 @@ impl Cluster for Connected {
 
     fn describe(&self) -> BoxFuture<'_, Result<(String, Vec<Shape>), Error>> {
         Box::pin(async move {
-            let admin = self.client.admin();
+            let admin = self.client.admin().sharing_connection();
             let listed = self.insist(|| async {
-                let (keyspaces, answering) = (admin.keyspaces().await?, admin.status().await?.cluster_id);
+                let (keyspaces, status) = try_join(admin.keyspaces(), admin.status()).await?;
+                let answering = status.cluster_id;
                 if keyspaces.is_empty() && answering.is_empty() {
                     return Err(Error::new(Reason::NotInitialized, "the node that answers is still forming a cluster"));
                 }

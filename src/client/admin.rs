@@ -41,18 +41,25 @@ pub struct Admin {
     client: Client,
     /// Time limit for each command.
     deadline: Duration,
+    shares_connection: bool,
 }
 
 impl Admin {
     pub(super) fn new(client: Client) -> Self {
         let deadline = client.deadline().max(DEADLINE_MIN);
-        Self { client, deadline }
+        Self { client, deadline, shares_connection: false }
     }
 
     /// Limits each command to this time, even if that is less than other programs get.
     #[doc(hidden)]
     pub fn within(self, deadline: Duration) -> Self {
         Self { deadline, ..self }
+    }
+
+    /// For short commands that follow each other: they share one connection, and so one node answers them.
+    #[doc(hidden)]
+    pub fn sharing_connection(self) -> Self {
+        Self { shares_connection: true, ..self }
     }
 
     /// The map of this client.
@@ -516,6 +523,7 @@ impl Admin {
             let error = error::Error::new(Reason::DeadlineExceeded, "the deadline is zero, so nothing was sent");
             return Err(error.outcome(Outcome::NotApplied).into());
         }
+        let call = if self.shares_connection { call.sharing_connection() } else { call };
         Ok(call.call(self.client.remote(), Instant::now() + self.deadline).await?)
     }
 

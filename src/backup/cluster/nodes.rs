@@ -18,6 +18,8 @@ const PAUSE_MIN: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_secs(2);
 /// How long [`Nodes::answers`] waits for one replica.
 const PROBE_DEADLINE: Duration = Duration::from_secs(2);
+/// In a larger cluster, the chosen keyspaces may need only a few of the nodes.
+const PREPARED_NODES_MAX: usize = 16;
 
 /// Whether the same request may succeed later.
 pub(crate) fn may_pass(error: &Error) -> bool {
@@ -55,6 +57,8 @@ pub(crate) trait Link: Send + Sync {
     fn refresh(&self, than: u64) -> BoxFuture<'_, ()>;
 
     fn round_trip(&self) -> Duration;
+
+    fn prepare(&self, node: NodeId);
 }
 
 impl<C: Caller> Link for Router<C> {
@@ -77,6 +81,10 @@ impl<C: Caller> Link for Router<C> {
 
     fn round_trip(&self) -> Duration {
         self.caller().round_trip()
+    }
+
+    fn prepare(&self, node: NodeId) {
+        self.caller().prepare(node);
     }
 }
 
@@ -105,6 +113,14 @@ impl Nodes {
 
     pub(crate) fn map(&self) -> Arc<Map> {
         self.link.routing().map()
+    }
+
+    /// Begins to connect to the nodes of a small cluster, so that their handshakes do not follow one another.
+    pub(crate) fn prepare(&self) {
+        let map = self.map();
+        if map.node_count() <= PREPARED_NODES_MAX {
+            map.nodes().values().filter(|node| node.standing.is_present()).for_each(|node| self.link.prepare(node.id));
+        }
     }
 
     /// Asks the replicas of a partition for its time, as a snapshot does. False if none can tell it. An overloaded replica

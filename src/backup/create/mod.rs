@@ -29,7 +29,7 @@ use super::{
     view::View,
 };
 use bytes::Bytes;
-use futures_util::future::{BoxFuture, OptionFuture, join};
+use futures_util::future::{BoxFuture, OptionFuture, join, try_join};
 use meridian_base::{
     error::{Error, ErrorKind},
     key::Version,
@@ -75,6 +75,9 @@ pub(crate) fn create_without<'a>(
 ) -> BoxFuture<'a, Result<Manifest, BackupError>> {
     Box::pin(async move {
         let view = &View::new(cluster, holes);
+        if let Some(nodes) = view.nodes() {
+            nodes.prepare();
+        }
         let mut obstacle = String::new();
         for _ in 0..ATTEMPTS_MAX {
             let Start { manifest, is_interrupted, is_first, expected } = Start::find(cluster, target, options).await?;
@@ -90,6 +93,7 @@ pub(crate) fn create_without<'a>(
                 is_first,
                 expected,
                 absent: Vec::new(),
+                rows_left: BTreeMap::new(),
             };
             if is_interrupted {
                 backup.finish_layers().await?;
@@ -129,6 +133,8 @@ struct Backup<'a> {
     expected: BTreeSet<String>,
     /// The rows that the cluster lacked during the last pass.
     absent: Vec<Missing>,
+    /// About how many rows each keyspace lacks that is copied in full, by its id.
+    rows_left: BTreeMap<u64, u64>,
 }
 
 impl Backup<'_> {
@@ -174,7 +180,7 @@ impl Backup<'_> {
             let has_lower = saved.layers.len() > 1;
             saved.layers.pop_if(|top| has_lower && top.since == 0 && top.next.is_some());
         }
-        self.expect_rows().await?;
+        self.rows_left = self.expect_rows().await?;
         for index in 0..self.manifest.keyspaces().len() {
             self.copy_layer(index).await?;
         }
@@ -183,13 +189,10 @@ impl Backup<'_> {
 
     /// Copies one more difference of each keyspace. Returns whether they show one moment.
     async fn pass(&mut self) -> Result<bool, BackupError> {
-        self.choose_keyspaces().await?;
-        self.absent = chosen_absent(self.cluster, &self.options.keyspaces).await?;
+        let Self { cluster, options, .. } = *self;
+        let absent = || async { Ok(chosen_absent(cluster, &options.keyspaces).await?) };
+        self.absent = try_join(self.choose_keyspaces(), absent()).await?.1;
         let Moment { time_ms, version: at } = self.open_snapshot().await?;
-        // A restore may have begun just before the snapshot.
-        let mut newly_absent = chosen_absent(self.cluster, &self.options.keyspaces).await?;
-        newly_absent.retain(|missing| !self.absent.contains(missing));
-        self.absent.extend(newly_absent);
         (self.manifest.summary.version, self.manifest.summary.time_ms) = (at, time_ms);
         let (content, revision) = (&mut self.manifest.content, self.view.revision());
         for (saved, lineage) in content.keyspaces.iter_mut().zip(&mut content.lineages) {
@@ -202,7 +205,11 @@ impl Backup<'_> {
         if content.keyspaces.iter().all(|saved| saved.layers.len() == 1) {
             self.manifest.summary.full = self.manifest.summary.id.clone();
         }
-        self.expect_rows().await?;
+        // A restore may have begun just before the snapshot.
+        let (mut newly_absent, rows_left) = try_join(absent(), self.expect_rows()).await?;
+        newly_absent.retain(|missing| !self.absent.contains(missing));
+        self.absent.extend(newly_absent);
+        self.rows_left = rows_left;
         let mut is_exact = true;
         for index in 0..self.manifest.keyspaces().len() {
             is_exact &= self.copy_keyspace(index, at).await?;
@@ -238,15 +245,18 @@ impl Backup<'_> {
         Ok(moments.fold(now, |now, old| now.joined(Moment { time_ms: old.time_ms + 1, ..old })))
     }
 
-    /// Counts the rows of the keyspaces that are copied in full, for the progress.
-    async fn expect_rows(&self) -> Result<(), BackupError> {
+    /// Counts the rows of the keyspaces that are copied in full, for the progress. Returns [`Self::rows_left`].
+    async fn expect_rows(&self) -> Result<BTreeMap<u64, u64>, BackupError> {
+        let mut rows_left = BTreeMap::new();
         for saved in self.manifest.keyspaces().iter().filter(|saved| saved.layers.len() == 1) {
             let count = v1::CountRequest { keyspace: saved.shape.name.clone(), ..Default::default() };
             if let Answer::Count(all) = self.view.execute(Op::Count(count)).await? {
-                self.progress.expect(all.count.saturating_sub(saved.rows_estimate()));
+                let rows = all.count.saturating_sub(saved.rows_estimate());
+                self.progress.expect(rows);
+                rows_left.insert(saved.shape.id, rows);
             }
         }
-        Ok(())
+        Ok(rows_left)
     }
 
     /// Copies the new difference of a keyspace, and all rows of its stale positions. Returns whether all pages had the time `at`.
@@ -288,7 +298,8 @@ impl Backup<'_> {
         let reach = if self.options.rate.is_some() { Reach::of(1) } else { self.options.reach };
         let (view, mut is_exact) = (self.view, true);
         let round_trip = view.nodes().map(|nodes| nodes.link.round_trip()).unwrap_or_default();
-        let mut pages = ReadAhead::new(request.clone(), reach).over(round_trip);
+        let rows = self.rows_left.remove(&saved.shape.id).unwrap_or(0);
+        let mut pages = ReadAhead::new(request.clone(), reach).over(round_trip).expecting(rows);
         loop {
             let (file, next, is_of_time) = self.read_file(view, &mut pages, at).await?;
             if !is_of_time && self.options.at.is_some() {

@@ -47,12 +47,12 @@ impl Default for CreateOptions {
     }
 }
 
-/// The summary with which a full backup begins.
-pub(crate) async fn new_summary(cluster: &dyn Cluster, options: &CreateOptions, id: String) -> Result<Summary, Error> {
+/// The summary with which a backup begins, still without ids.
+pub(crate) async fn new_summary(cluster: &dyn Cluster, options: &CreateOptions) -> Result<Summary, Error> {
     let (key, mut chosen) = (options.key.as_ref().map(|key| key.id.clone()), options.keyspaces.clone());
     chosen.sort();
     chosen.dedup();
-    Ok(Summary { full: id.clone(), id, cluster: cluster.describe().await?.0, chosen, key, ..Summary::default() })
+    Ok(Summary { cluster: cluster.describe().await?.0, chosen, key, ..Summary::default() })
 }
 
 /// The keyspaces with these names; all if there are none. With `is_first` each must exist. Later backups of a target go on

@@ -6,6 +6,7 @@ use crate::{
     cluster::now_ms,
     series::{begun_ms, manifest_path, progress_path},
 };
+use futures_util::future::try_join;
 use std::collections::BTreeSet;
 
 /// With this many layers, the next backup is a full one: a restore holds a file of each layer in memory.
@@ -37,8 +38,11 @@ impl Start {
         target: &Target,
         options: &CreateOptions,
     ) -> Result<Self, BackupError> {
-        let (series, now_ms) = (Series::read(target).await?, now_ms(cluster).await?);
-        let (key, new) = (options.key.as_ref(), new_summary(cluster, options, series.next_id(now_ms)).await?);
+        let series = Series::read(target).await?;
+        let (now_ms, unnamed) = try_join(now_ms(cluster), new_summary(cluster, options)).await?;
+        let id = series.next_id(now_ms);
+        let new = Summary { full: id.clone(), id, ..unnamed };
+        let key = options.key.as_ref();
         let last = series.complete.last();
         let mut expected = BTreeSet::new();
         if let Some(last) = last {

@@ -175,7 +175,7 @@ impl Follower<'_> {
     async fn begin(&self) -> Result<Place, BackupError> {
         let (timeline, create) = (Timeline::read(self.target).await?, &self.options.create);
         if let Some(last) = timeline.series.complete.last() {
-            check_same_series(last, &new_summary(self.cluster, create, String::new()).await?)?;
+            check_same_series(last, &new_summary(self.cluster, create).await?)?;
         }
         let (key, last) = (create.key.as_ref(), timeline.last_file());
         // The checksum of the epochs in the last file, or why that file cannot be used.

@@ -76,6 +76,7 @@ pub struct RemoteCaller {
     pub(crate) connector: Connector,
     routing: Routing,
     nodes: NodeCalls,
+    kept: unary::KeptChannel,
     contact: Mutex<Contact>,
     contact_changed: Notify,
     /// A request waits for a newer map. The node that sends the map may be frozen.
@@ -118,6 +119,7 @@ impl RemoteCaller {
             nodes: NodeCalls::new(connector.clone()),
             connector,
             routing: Routing::new(),
+            kept: unary::KeptChannel::default(),
             contact: Mutex::default(),
             contact_changed: Notify::new(),
             map_wanted: Notify::new(),

@@ -93,7 +93,8 @@ impl Reporter {
             has_all_keyspaces: keyspaces(options).is_empty(),
             ..Default::default()
         };
-        Self { admin: client.admin().within(REPORT_DEADLINE), request, has_warned: Cell::new(false) }
+        let admin = client.admin().sharing_connection().within(REPORT_DEADLINE);
+        Self { admin, request, has_warned: Cell::new(false) }
     }
 
     /// For `follow`, which reports this often.

@@ -26,21 +26,26 @@ pub(super) struct KeySampler {
 }
 
 impl KeySampler {
-    /// For the `rest` of a scan whose pages have this many rows.
-    pub(super) fn new(scan: &v1::ScanRequest, rest: &Span, page_rows: usize) -> Self {
+    /// For the `rest` of a scan whose pages have this many rows. The scan waits for the first answer, so that has only the
+    /// keys of `first_pages`.
+    pub(super) fn new(scan: &v1::ScanRequest, rest: &Span, page_rows: usize, first_pages: usize) -> Self {
+        let rows_per_part = rows_per_part(page_rows);
         let eventual = v1::ReadOptions { consistency: v1::Consistency::Eventual as i32, ..Default::default() };
         let request = v1::ScanRequest {
             keyspace: scan.keyspace.clone(),
             range: Some(query::range_of_span(rest)),
             order: scan.order,
             keys_only: true,
-            page_rows: query::PAGE_ROWS_MAX,
+            page_rows: (first_pages * rows_per_part + 1).min(query::PAGE_ROWS_MAX as usize) as u32,
             options: Some(eventual),
             ..Default::default()
         };
-        // With some room, so that one page reaches the end of its part.
-        let rows_per_part = (page_rows * 9 / 10).max(1);
         Self { request: Some(request), is_asking: false, rows_per_part, rows: 0, bounds: VecDeque::new() }
+    }
+
+    /// Says how many rows fit into the latest page. It counts for the keys that are read from now on.
+    pub(super) fn set_page_rows(&mut self, page_rows: usize) {
+        self.rows_per_part = rows_per_part(page_rows);
     }
 
     /// The request to send now, if any. Pass its answer to [`Self::receive`].
@@ -54,14 +59,15 @@ impl KeySampler {
     pub(super) fn receive(&mut self, page: Option<v1::ScanReply>) {
         let v1::ScanReply { rows, next_page_token: page_token, .. } = page.unwrap_or_default();
         for row in rows {
-            if self.rows == self.rows_per_part {
+            if self.rows >= self.rows_per_part {
                 self.bounds.push_back(row.key);
                 self.rows = 0;
             }
             self.rows += 1;
         }
         let request = self.request.take().filter(|_| !page_token.is_empty());
-        self.request = request.map(|request| v1::ScanRequest { page_token, ..request });
+        self.request =
+            request.map(|request| v1::ScanRequest { page_token, page_rows: query::PAGE_ROWS_MAX, ..request });
         self.is_asking = false;
     }
 
@@ -74,4 +80,9 @@ impl KeySampler {
     pub(super) fn has_more(&self) -> bool {
         self.request.is_some() || !self.bounds.is_empty()
     }
+}
+
+/// Leaves some room, so that one page reaches the end of its part.
+fn rows_per_part(page_rows: usize) -> usize {
+    (page_rows * 9 / 10).max(1)
 }

@@ -41,6 +41,13 @@ pub(super) const LARGE_AFTER_PAGES: usize = 2;
 const LONG_LINK: Duration = Duration::from_millis(20);
 /// Pages in flight at first.
 const PAGES_FIRST: usize = 2;
+/// The same if the scan is [known to be long](ReadAhead::expecting): one for each replica. A new TCP connection needs eight
+/// round trips for its first page, so all should begin at once.
+const PAGES_FIRST_OF_LONG: usize = 3;
+/// A scan of this many rows is known to be long.
+const LONG_SCAN_ROWS: u64 = 5_000;
+/// Rows in the first page of such a scan. They only show how large rows are.
+const TRIAL_ROWS: u32 = 8;
 /// The time that a page should take, besides its round trip.
 const PAGE_TIME: Duration = Duration::from_secs(1);
 
@@ -90,9 +97,11 @@ pub struct ReadAhead<'a> {
     flight: FuturesUnordered<BoxFuture<'a, Arrival>>,
     waiting_bytes: usize,
     large_pages: usize,
-    /// Rows in the last page before the lanes began.
+    /// Rows in a full page before the lanes began.
     page_rows: usize,
     round_trip: Duration,
+    /// Whether the next page is a short one, after which the lanes begin.
+    is_trial_due: bool,
     window: Window,
     sampler: Option<KeySampler>,
 }
@@ -118,6 +127,7 @@ impl<'a> ReadAhead<'a> {
             large_pages: 0,
             page_rows: 0,
             round_trip: Duration::ZERO,
+            is_trial_due: false,
             window: Window::new(PAGES_FIRST, PAGE_TIME),
             sampler: None,
         }
@@ -134,6 +144,16 @@ impl<'a> ReadAhead<'a> {
         Self { round_trip, window: Window::new(PAGES_FIRST, PAGE_TIME + round_trip), ..self }
     }
 
+    /// Says about how many rows the caller will read. Over a long link, many rows are read ahead from the start. Call it after
+    /// [`Self::over`].
+    #[must_use]
+    pub fn expecting(self, rows: u64) -> Self {
+        if rows < LONG_SCAN_ROWS || self.round_trip < LONG_LINK || self.reach.partitions == 1 {
+            return self;
+        }
+        Self { is_trial_due: true, window: Window::new(PAGES_FIRST_OF_LONG, PAGE_TIME + self.round_trip), ..self }
+    }
+
     /// The next page. The last one has no token; after it or an error, this must not be called again.
     ///
     /// `read` reads one page. It is told whether the caller waits for it. Otherwise its future may be polled late or
@@ -146,6 +166,14 @@ impl<'a> ReadAhead<'a> {
         map: &Map,
         read: impl Fn(v1::ScanRequest, bool) -> BoxFuture<'a, Result<v1::ScanReply, Error>>,
     ) -> Result<v1::ScanReply, Error> {
+        if std::mem::take(&mut self.is_trial_due) {
+            let page_rows = TRIAL_ROWS.min(self.page_rows_max());
+            let page = read(v1::ScanRequest { page_rows, ..self.request.clone() }, true).await?;
+            self.large_pages = if is_large(&page) { LARGE_AFTER_PAGES } else { 0 };
+            self.page_rows = self.rows_of_full(&page).unwrap_or(0);
+            self.request.page_token = page.next_page_token.clone();
+            return Ok(page);
+        }
         if self.large_pages >= LARGE_AFTER_PAGES {
             self.add_lanes(map);
         }
@@ -175,6 +203,17 @@ impl<'a> ReadAhead<'a> {
         }
     }
 
+    const fn page_rows_max(&self) -> u32 {
+        if self.request.page_rows == 0 { query::PAGE_ROWS_DEFAULT } else { self.request.page_rows }
+    }
+
+    /// How many rows like those of `page` fit into a full page. `None` if it has none.
+    fn rows_of_full(&self, page: &v1::ScanReply) -> Option<usize> {
+        let bytes = page.packed_rows.len() + page.rows.iter().map(|row| row.key.len() + row.value.len()).sum::<usize>();
+        let row_bytes = bytes.checked_div(rows_of(page))?;
+        Some(query::PAGE_BYTES_MAX.checked_div(row_bytes)?.clamp(1, self.page_rows_max() as usize))
+    }
+
     fn is_reverse(&self) -> bool {
         self.request.order() == v1::Order::Descending
     }
@@ -191,8 +230,8 @@ impl<'a> ReadAhead<'a> {
             let Some(rest) = page_token::rest_of(&self.request.page_token) else { return };
             self.whole = rest.clone();
             let partitions = map.overlapping(keyspace.id, &rest).take(self.reach.partitions).count();
-            self.sampler =
-                self.should_sample(partitions).then(|| KeySampler::new(&self.request, &rest, self.page_rows));
+            let sampler = || KeySampler::new(&self.request, &rest, self.page_rows, self.window.pieces());
+            self.sampler = self.should_sample(partitions).then(sampler);
             self.lanes.push_back(Lane::of(rest, reverse));
         }
         while self.sampler.is_none()
@@ -270,6 +309,11 @@ impl<'a> ReadAhead<'a> {
             return Ok(());
         };
         self.window.record(in_flight, asked.elapsed());
+        if let Some(rows) = page.as_ref().ok().and_then(|page| self.rows_of_full(page))
+            && let Some(sampler) = &mut self.sampler
+        {
+            sampler.set_page_rows(rows);
+        }
         let lane = &mut self.lanes[number - self.first];
         lane.is_asking = false;
         match page {

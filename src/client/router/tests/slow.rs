@@ -2,20 +2,21 @@
 
 use super::{FakeCluster, Fault, in_5_s, ordered, put, put_of};
 use crate::{
-    router::{Caller, Outgoing, Question, Router},
+    router::{Caller, Outgoing, Question, Reach, ReadAhead, Router},
     routing::Routing,
 };
 use bytes::Bytes;
-use futures_util::StreamExt as _;
+use futures_util::{StreamExt as _, future::BoxFuture};
 use meridian_base::{
     error::{Error, Outcome, Reason},
     key::{Layout, NodeId},
 };
 use meridian_placement::MapDelta;
 use meridian_proto::{
-    op::{self, Op},
+    op::{self, Answer, Op},
     v1,
 };
+use parking_lot::Mutex;
 use std::{sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -246,4 +247,33 @@ impl Caller for LateMaps {
 async fn a_request_waits_for_a_new_keyspace_although_an_earlier_map_comes_first() {
     let router = Router::new(LateMaps { fake: FakeCluster::new(Layout::Ordered, &[]), routing: Routing::new() });
     router.execute_op(&mut put_of("a").into(), in_5_s()).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_scan_that_is_known_to_be_long_asks_for_its_first_full_pages_at_once() {
+    let round_trip = Duration::from_millis(70);
+    let router = &Router::new(Way { delay: round_trip, round_trip, ..Way::new() });
+    let state = &router.caller().fake.state;
+    (0..6_000).for_each(|n| state.lock().put(format!("{n:05}"), ""));
+    let full_pages = Mutex::new(Vec::new());
+    let read = |scan: v1::ScanRequest, _is_awaited| -> BoxFuture<'_, _> {
+        full_pages.lock().extend((scan.page_rows == 100).then(Instant::now));
+        Box::pin(async move {
+            let Answer::Scan(page) = router.execute_op(&mut Op::Scan(scan), in_5_s()).await? else { panic!("no page") };
+            Ok(page)
+        })
+    };
+    let scan = v1::ScanRequest { page_rows: 100, ..Default::default() };
+    let mut pages = ReadAhead::new(scan, Reach::default()).over(round_trip).expecting(6_000);
+    let mut keys: Vec<Bytes> = Vec::new();
+    loop {
+        let page = pages.next(&router.routing().map(), &read).await.unwrap();
+        keys.extend(page.rows.into_iter().map(|row| row.key));
+        if page.next_page_token.is_empty() {
+            break;
+        }
+    }
+    assert!(keys.iter().eq(state.lock().rows.keys()));
+    let asked = full_pages.lock();
+    assert!(asked[0] == asked[2] && asked[2] < asked[3], "{asked:?}");
 }
