@@ -5,7 +5,8 @@ Needs Go, Python with venv, micromamba, and what tests/networks needs; sudo asks
 installs the rest into target/figures. Remove that folder to get newer releases of etcd and Valkey, or changed clients.
 
 A run that was interrupted continues with the missing steps. The results of another build or machine are never kept,
-and the pages are written only when all steps have results. Only --short-ranges replaces one section alone.
+and the pages are written only when all steps have results. Only the options that take a program replace
+some figures alone.
 """
 
 import argparse
@@ -17,7 +18,7 @@ from pathlib import Path
 
 from figures import page, programs
 from figures.programs import ROOT, WORK
-from figures.steps import STEPS, Json, short_ranges
+from figures.steps import STEPS, Json, freeze_and_transfers, short_ranges
 
 # The results that the pages show.
 PUBLISHED = ROOT / "benches/figures/results.json"
@@ -47,6 +48,14 @@ def measure_short_ranges(program: Path, client: Path | None) -> None:
         publish(results)
     else:
         print("The program or the client is not optimized, so the pages stay as they are.")
+
+
+def measure_freeze_and_transfers(program: Path) -> None:
+    programs.prepare_peers()
+    if not programs.is_optimized(program):
+        raise programs.Failure(f"{program} is not optimized; benches/networks.py measures any program")
+    step = freeze_and_transfers(program)
+    publish(json.loads(PUBLISHED.read_text()) | {"freeze-and-transfers": step})
 
 
 def executable(text: str) -> Path:
@@ -79,6 +88,7 @@ def main() -> int:
     mode.add_argument("--pages", action="store_true", help="only write the pages, from the published results")
     mode.add_argument("--check", action="store_true", help="only check that the pages show the published results")
     mode.add_argument("--short-ranges", type=executable, metavar="PROGRAM", help="only this step, with this program")
+    mode.add_argument("--freeze-and-transfers", type=executable, metavar="PROGRAM", help="the same for this step")
     parser.add_argument("--client", type=executable, help="for --short-ranges: benches/compare, if it is built already")
     options = parser.parse_args()
     if options.client and not options.short_ranges:
@@ -88,6 +98,8 @@ def main() -> int:
     try:
         if options.short_ranges:
             measure_short_ranges(options.short_ranges, options.client)
+        elif options.freeze_and_transfers:
+            measure_freeze_and_transfers(options.freeze_and_transfers)
         else:
             publish(json.loads(PUBLISHED.read_text()) if options.pages else measure(options.again))
     except (subprocess.CalledProcessError, programs.Failure) as error:

@@ -18,6 +18,7 @@ NAMES = {
 }
 WITH_RANGES = ("meridian", "meridian-unary", "meridian-etcd", "etcd")
 LANGUAGES = {"go": "Go", "java": "Java, futures", "python": "Python, asyncio", "typescript": "TypeScript"}
+FAULTS = {"kill": "Killed, zones", "kill-regions": "Killed, regions", "freeze": "Frozen, zones"}
 Row = list[str]
 
 
@@ -146,9 +147,13 @@ def large_memory(results: Json) -> str:
     return table(["store, bytes of a row", "loaded in order", "at random", "a tenth is left", "that tenth anew"], rows)
 
 
+def network_rows(results: Json) -> Json:
+    return {**results["failover"], **results["links"], **results["freeze-and-transfers"]}
+
+
 def failed_puts(results: Json) -> str:
     names = {"meridian": "Meridian, Rust library", "meridian-etcd": "Meridian, etcd's port", "etcd": "etcd"}
-    faults = results["failover"].values()
+    faults = [network_rows(results)[row] for row in FAULTS]
     rows = [[name, *(f"{fault[key]['failed per round']:.0f}" for fault in faults)] for key, name in names.items()]
     return table(["failed puts per failover", "killed, zones", "killed, regions", "frozen, zones"], rows)
 
@@ -181,10 +186,14 @@ def links(results: Json) -> str:
     ]
     rows = []
     for name, row, figure in lines:
-        found = results["links"][row]
+        found = network_rows(results)[row]
         tcp = number(found["plain TCP"]["MB/s"]) if "plain TCP" in found else "–"
         rows.append([name, number(found["meridian"][figure]), number(found["etcd"][figure]), tcp])
-    return table(["case", "Meridian", "etcd", "plain TCP"], rows)
+    text = table(["case", "Meridian", "etcd", "plain TCP"], rows)
+    known = results["freeze-and-transfers"]["facts"]
+    if known != results["facts"]:
+        text += f"\n\nThe transfers and the frozen leader are of Meridian {known['meridian']} and etcd {known['etcd']}."
+    return text
 
 
 def throughput_chart(results: Json) -> str:
@@ -195,11 +204,10 @@ def throughput_chart(results: Json) -> str:
 
 
 def failover_chart(results: Json) -> str:
-    titles = {"kill": "Killed, zones", "kill-regions": "Killed, regions", "freeze": "Frozen, zones"}
     names = {"meridian": "Meridian, Rust library", "meridian-etcd": "Meridian, etcd's port", "etcd": "etcd"}
     panels = []
-    for row, title in titles.items():
-        seconds = [results["failover"][row][key]["median s"] for key in names]
+    for row, title in FAULTS.items():
+        seconds = [network_rows(results)[row][key]["median s"] for key in names]
         panels.append(Panel(title, seconds, "{:.2f} s".format))
     return bars(list(names.values()), panels)
 

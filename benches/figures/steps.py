@@ -18,6 +18,7 @@ ROUNDS = 3
 WORKLOADS = "put,get,get-eventual,one-put,transfer,scan-1000,scan-100000"
 SHORT_RANGES = ("get", "scan-10", "rank", "near-page", "far-page")
 SHORT_RANGE_WAYS = ("meridian", "meridian-unary", "etcd", "valkey-pipelined", "valkey")
+FAILOVER_FLAGS = "--client rust --client etcd --jobs 3"
 # The programs of benches/clients use these rows of the keyspace `rates`.
 CLIENT_ROWS = 100_000
 CLIENT_VALUE = "v" * 256
@@ -110,15 +111,31 @@ def etcd_client() -> Json:
     return found
 
 
-def networks(flags: str) -> Json:
+def networks(flags: str, program: Path = MERIDIAN) -> Json:
     """By row, and then by store and client."""
     file = WORK / "networks.json"
     as_root = [] if os.geteuid() == 0 else ["sudo", f"PATH={os.environ['PATH']}"]
-    stores = ("--meridian", MERIDIAN, "--etcd", ETCD)
+    stores = ("--meridian", program, "--etcd", ETCD)
     run(*as_root, ROOT / "benches/networks.py", *flags.split(), *stores, "--json", file, is_quiet=False)
-    names = {f"{MERIDIAN} with rust": "meridian", f"{MERIDIAN} with etcd": "meridian-etcd", str(ETCD): "etcd"}
+    names = {f"{program} with rust": "meridian", f"{program} with etcd": "meridian-etcd", str(ETCD): "etcd"}
     rows = json.loads(file.read_text())
     return {row: {names.get(label, label): found for label, found in rows[row].items()} for row in rows}
+
+
+def transfers(program: Path) -> Json:
+    """These rows last only seconds, and TCP's start differs from run to run. So they are medians."""
+    rounds = [networks("snapshot transfers --tcp", program) for _ in range(ROUNDS)]
+    found: Json = {}
+    for row, stores in rounds[0].items():
+        for store, figures in stores.items():
+            medians = {name: statistics.median(one[row][store][name] for one in rounds) for name in figures}
+            found.setdefault(row, {})[store] = medians
+    return found
+
+
+def freeze_and_transfers(program: Path = MERIDIAN) -> Json:
+    """This step can run alone, so it has facts of its own."""
+    return {"facts": programs.facts(program), **networks(f"freeze {FAILOVER_FLAGS}", program), **transfers(program)}
 
 
 STEPS: dict[str, Callable[[], Json]] = {
@@ -130,7 +147,8 @@ STEPS: dict[str, Callable[[], Json]] = {
     "large": partial(large.measure, MERIDIAN, VALKEY, large.ROWS),
     "libraries": libraries,
     "etcd-client": etcd_client,
-    "failover": partial(networks, "kill kill-regions freeze --client rust --client etcd --jobs 3"),
+    "failover": partial(networks, f"kill kill-regions {FAILOVER_FLAGS}"),
     "regions": partial(networks, "latency"),
-    "links": partial(networks, "10-mbit 100-mbit loss 300-ms slow-syncs hung-disk cut-link snapshot transfers --tcp"),
+    "links": partial(networks, "10-mbit 100-mbit loss 300-ms slow-syncs hung-disk cut-link --tcp"),
+    "freeze-and-transfers": freeze_and_transfers,
 }
