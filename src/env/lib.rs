@@ -23,8 +23,10 @@
 pub mod names;
 pub mod net;
 pub mod race;
+mod shards;
 mod virtual_time;
 
+pub use shards::Shards;
 pub use virtual_time::{VirtualTime, clock};
 
 use parking_lot::Mutex;
@@ -98,7 +100,7 @@ tokio::task_local! {
 pub struct Scope {
     /// `None`: random numbers come from the system.
     rng: Option<Mutex<StdRng>>,
-    tasks: Mutex<Tasks>,
+    tasks: Shards<Tasks>,
     paused: AtomicBool,
     parked: Mutex<Parked>,
 }
@@ -135,7 +137,7 @@ impl Scope {
     }
 
     fn new(rng: Option<Mutex<StdRng>>) -> Arc<Self> {
-        Arc::new(Self { rng, tasks: Mutex::default(), paused: AtomicBool::new(false), parked: Mutex::default() })
+        Arc::new(Self { rng, tasks: Shards::default(), paused: AtomicBool::new(false), parked: Mutex::default() })
     }
 
     /// Runs `future` as part of this scope.
@@ -156,11 +158,11 @@ impl Scope {
     /// thread runs at this moment may still spawn some. The scheduler drops the tasks a little later:
     /// [`Self::live_tasks`] is zero then.
     pub fn abort_all(&self) {
-        let handles = {
-            let mut tasks = self.tasks.lock();
+        let mut handles = Vec::new();
+        for mut tasks in self.tasks.each() {
             tasks.ended = true;
-            tasks.handles.clone()
-        };
+            handles.extend_from_slice(&tasks.handles);
+        }
         for handle in handles {
             handle.abort();
         }
@@ -208,11 +210,11 @@ impl Scope {
     /// Tasks that have not finished.
     #[must_use]
     pub fn live_tasks(&self) -> usize {
-        self.tasks.lock().handles.iter().filter(|handle| !handle.is_finished()).count()
+        self.tasks.each().map(|tasks| tasks.handles.iter().filter(|handle| !handle.is_finished()).count()).sum()
     }
 
     fn add(&self, handle: AbortHandle) {
-        let mut tasks = self.tasks.lock();
+        let mut tasks = self.tasks.of_thread();
         if tasks.ended {
             handle.abort();
         }
@@ -408,6 +410,24 @@ mod tests {
         scope.abort_all();
         assert_eq!(scope.live_tasks(), 2, "the scheduler has not reached them yet");
         assert_eq!(rx.recv().await, None, "the grandchild was dropped");
+    }
+
+    #[tokio::test]
+    async fn aborting_a_scope_reaches_the_tasks_of_all_threads() {
+        let scope = Scope::random();
+        let runtime = tokio::runtime::Handle::current();
+        let spawn_here = || {
+            let _entered = runtime.enter();
+            scope.enter(|| spawn(std::future::pending::<()>()))
+        };
+        let from_a_new_thread = || std::thread::scope(|threads| threads.spawn(spawn_here).join().unwrap());
+        let mut tasks = vec![from_a_new_thread(), from_a_new_thread()];
+        assert_eq!(scope.live_tasks(), 2);
+        scope.abort_all();
+        tasks.push(from_a_new_thread());
+        for task in tasks {
+            assert!(task.await.unwrap_err().is_cancelled());
+        }
     }
 
     #[tokio::test]

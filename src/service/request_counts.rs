@@ -4,6 +4,7 @@
 //! and a failure on the node that tells the client.
 
 use meridian_base::{error::Reason, key::KeyspaceId};
+use meridian_env::Shards;
 use meridian_proto::op::Answer;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -58,13 +59,13 @@ impl Counts {
 
 /// The requests since the last look, by the id of their keyspace, and the failures by the kind of their error.
 #[derive(Debug, Default)]
-pub struct RequestCounts(Mutex<BTreeMap<u64, Counts>>, Mutex<BTreeMap<&'static str, u64>>);
+pub struct RequestCounts(Shards<BTreeMap<u64, Counts>>, Mutex<BTreeMap<&'static str, u64>>);
 
 impl RequestCounts {
     /// Counts requests to a keyspace.
     pub fn add(&self, keyspace: KeyspaceId, counts: Counts) {
         if counts != Counts::default() {
-            self.0.lock().entry(keyspace.0).or_default().add(counts);
+            self.0.of_thread().entry(keyspace.0).or_default().add(counts);
         }
     }
 
@@ -81,7 +82,11 @@ impl RequestCounts {
 
     /// The requests since the last call.
     pub fn take(&self) -> BTreeMap<u64, Counts> {
-        std::mem::take(&mut self.0.lock())
+        let mut all = BTreeMap::<u64, Counts>::new();
+        for (keyspace, counts) in self.0.each().flat_map(|mut shard| std::mem::take(&mut *shard)) {
+            all.entry(keyspace).or_default().add(counts);
+        }
+        all
     }
 }
 

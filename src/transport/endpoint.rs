@@ -236,7 +236,7 @@ pub struct Endpoint {
     outbound: Arc<Outbound>,
     services: RwLock<BTreeMap<Kind, Arc<dyn Service>>>,
     /// When the last frame of each node arrived.
-    contacts: Mutex<BTreeMap<NodeId, Instant>>,
+    contacts: RwLock<BTreeMap<NodeId, Mutex<Instant>>>,
 }
 
 impl Endpoint {
@@ -253,7 +253,7 @@ impl Endpoint {
                 let _nobody_listens = outbound.lost_connections.send(to);
             }
         }));
-        Arc::new(Self { scope: env::scope(), outbound, services: RwLock::default(), contacts: Mutex::default() })
+        Arc::new(Self { scope: env::scope(), outbound, services: RwLock::default(), contacts: RwLock::default() })
     }
 
     /// This node.
@@ -382,10 +382,19 @@ impl Endpoint {
         self.outbound.transport.links().to(to)
     }
 
+    /// The frames of a known node take only its own lock.
+    fn note_contact(&self, node: NodeId) {
+        if let Some(at) = self.contacts.read().get(&node) {
+            *at.lock() = Instant::now();
+            return;
+        }
+        self.contacts.write().insert(node, Mutex::new(Instant::now()));
+    }
+
     /// Time since the last frame from `node`; `None` if there was none yet.
     #[must_use]
     pub fn last_contact(&self, node: NodeId) -> Option<Duration> {
-        self.contacts.lock().get(&node).map(Instant::elapsed)
+        self.contacts.read().get(&node).map(|at| at.lock().elapsed())
     }
 
     /// The feature level of the cluster. It can be asked for each request, as it takes no lock.
@@ -396,13 +405,13 @@ impl Endpoint {
 
     /// Drops the time of the last frame of the nodes that have left the map.
     pub fn forget(&self, is_forgotten: &dyn Fn(NodeId) -> bool) {
-        self.contacts.lock().retain(|node, _| !is_forgotten(*node));
+        self.contacts.write().retain(|node, _| !is_forgotten(*node));
     }
 
     /// Time since the last frame, for every node that ever sent one.
     #[must_use]
     pub fn contacts(&self) -> BTreeMap<NodeId, Duration> {
-        self.contacts.lock().iter().map(|(node, at)| (*node, at.elapsed())).collect()
+        self.contacts.read().iter().map(|(node, at)| (*node, at.lock().elapsed())).collect()
     }
 
     /// Receives the id of each node to which a connection ends from now on. If that node still runs, later frames open
@@ -444,7 +453,7 @@ impl Endpoint {
 
 impl Inbox for Endpoint {
     fn deliver(&self, from: NodeId, frame: Frame) {
-        self.contacts.lock().insert(from, Instant::now());
+        self.note_contact(from);
         if frame.reply {
             self.outbound.answer(from, frame.kind, frame.call, frame.body);
         } else {

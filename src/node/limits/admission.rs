@@ -381,6 +381,37 @@ impl WritePermit {
     /// `MEMORY_FULL`, `DISK_FULL` or `OVERLOADED`: the write must not be queued. Never for deletes that return no rows.
     /// `LEADER_UNKNOWN` for every write if the node has lost files: another node may soon lead.
     pub fn admit(&mut self, write: &kv::Write, previous_bytes: u64) -> Result<(), Error> {
+        self.admit_all([(write, previous_bytes)]).pop().map_or(Ok(()), |(_, error)| Err(error))
+    }
+
+    /// As [`Self::admit`] for the writes of a bundle, under one lock of the node. Returns the positions and the errors of the
+    /// refused ones.
+    pub fn admit_all<'a>(&mut self, writes: impl IntoIterator<Item = (&'a kv::Write, u64)>) -> Vec<(usize, Error)> {
+        let mut refused = Vec::new();
+        let mut node = self.partition.node.used.lock();
+        let mut backlog = self.partition.backlog.lock();
+        for (at, (write, previous_bytes)) in writes.into_iter().enumerate() {
+            match self.find_room(write, previous_bytes, *node, &backlog) {
+                Ok(more) => {
+                    node.add(more);
+                    backlog.enter(more);
+                    self.length = backlog.used.writes;
+                    self.admitted.add(more);
+                }
+                Err(error) => refused.push((at, error)),
+            }
+        }
+        refused
+    }
+
+    /// Returns the room that a write takes. `node` is what the whole node has admitted.
+    fn find_room(
+        &self,
+        write: &kv::Write,
+        previous_bytes: u64,
+        node: Amount,
+        backlog: &Backlog,
+    ) -> Result<Amount, Error> {
         if self.partition.node.has_lost_files.load(Ordering::Relaxed) {
             let message = format!("this member of {} has lost files; see `meridian cluster doctor`", self.partition.id);
             return Err(Error::new(Reason::LeaderUnknown, message).outcome(Outcome::NotApplied).retry_after(100));
@@ -391,27 +422,19 @@ impl WritePermit {
             self.check_disk()?;
         }
         let more = Amount { writes: 1, bytes: write.bytes_max() as u64 + previous_bytes };
-        let mut node = self.partition.node.used.lock();
-        let mut backlog = self.partition.backlog.lock();
         if adds || previous_bytes > 0 {
             let left = self.deadline.saturating_duration_since(self.began);
-            if let Err(refused) = self.partition.check_room(*node, &backlog, more.bytes, left) {
-                let retry_ms = PartitionAdmission::retry_ms(&backlog);
-                drop((backlog, node));
+            if let Err(refused) = self.partition.check_room(node, backlog, more.bytes, left) {
+                let retry_ms = PartitionAdmission::retry_ms(backlog);
                 let advice = "send less at once or spread it over more nodes; deletes and reads go on";
                 let message = format!("{}; try again in {retry_ms} ms, {advice}", refused.message);
                 return Err(refused.error(ErrorKind::Overloaded, message).retry_after(retry_ms));
             }
         }
         if adds && let Err(shortage) = self.partition.node.memory.admit(more.bytes, node.bytes, &backlog.members) {
-            drop((backlog, node));
             return Err(self.short_of_memory(shortage));
         }
-        node.add(more);
-        backlog.enter(more);
-        self.length = backlog.used.writes;
-        self.admitted.add(more);
-        Ok(())
+        Ok(more)
     }
 
     fn check_memory(&self) -> Result<(), Error> {

@@ -1,6 +1,6 @@
 //! Executes writes to one partition.
 //!
-//! The node checks a write and takes room for it from its budgets ([`WritePermit`]); a write that finds no room is
+//! The node checks a write and takes room for it from its budgets ([`meridian_node::WritePermit`]); a write that finds no room is
 //! refused here, with the outcome "not applied". Then the write goes to the queue of the partition, which puts waiting
 //! writes into one log entry. Whether its condition holds, whether it is a repetition, and whether the partition still
 //! holds its keys is decided when the entry is applied.
@@ -24,7 +24,7 @@ use meridian_base::{
 };
 use meridian_client::token::{Seen, SessionToken};
 use meridian_kv as kv;
-use meridian_node::{CommittedWrite, WritePermit};
+use meridian_node::CommittedWrite;
 use meridian_proto::{
     op::{self, Answer},
     v1,
@@ -44,10 +44,14 @@ impl Call<'_> {
         let close = ahead.map(|until| kv::Write { session: None, op: kv::Op::Close { until } });
         writes.extend(close.filter(|close| permit.admit(close, 0).is_ok()));
         let closes = writes.len();
-        let (mut previous_bytes, mut left) = (0, std::mem::take(requests).into_iter());
-        for request in left.by_ref() {
-            asked.push(self.check_write(request, &mut permit).map(|(asked, write, bytes)| {
+        let mut previous_bytes = 0;
+        let mut left = std::mem::take(requests).into_iter();
+        // For each valid write: the position of its request, and the bytes of its previous rows.
+        let mut valid = Vec::with_capacity(left.len());
+        for (at, request) in left.by_ref().enumerate() {
+            asked.push(self.check_write(request).map(|(asked, write, bytes)| {
                 previous_bytes += bytes;
+                valid.push((at, bytes));
                 writes.push(write);
                 asked
             }));
@@ -56,6 +60,11 @@ impl Call<'_> {
             }
         }
         requests.extend(left);
+        let refused = permit.admit_all(writes[closes..].iter().zip(valid.iter().map(|(_, bytes)| *bytes)));
+        for (at, error) in refused.into_iter().rev() {
+            writes.remove(closes + at);
+            asked[valid[at].0] = Err(error);
+        }
         if writes.iter().any(|write| write.op.has_lifetime()) {
             // If the deadline passes meanwhile, the partition refuses the writes.
             Box::pin(self.node.wait_for_clock(self.deadline)).await;
@@ -77,13 +86,9 @@ impl Call<'_> {
         asked.into_iter().map(|asked| asked.and_then(&mut answer)).collect()
     }
 
-    /// Checks a write, and takes room for it from the node's budgets. Returns what its answer needs, the write itself,
+    /// Checks a write. Returns what its answer needs, the write itself,
     /// and the bytes of the previous rows that the answer will have.
-    fn check_write(
-        &self,
-        request: op::Request,
-        permit: &mut WritePermit,
-    ) -> Result<(AskedWrite, kv::Write, u64), Error> {
+    fn check_write(&self, request: op::Request) -> Result<(AskedWrite, kv::Write, u64), Error> {
         let op = request.op.ok_or_else(op::unknown)?;
         let (answer_bytes_max, is_batch, is_part) = (answer_bytes_max(&op), op.key().is_none(), self.is_part(&op)?);
         // Rights were checked for the keyspaces that the rows name. Such a request comes here only if this node's map has
@@ -112,7 +117,6 @@ impl Call<'_> {
         if is_batch && previous_bytes > answer_bytes_max {
             return Err(convert::previous_too_large(previous_bytes, answer_bytes_max));
         }
-        permit.admit(&write, previous_bytes)?;
         let keys = convert::keys_of(&write.op);
         Ok((AskedWrite { keys }, write, previous_bytes))
     }
