@@ -5,6 +5,7 @@
 //! series for each value.
 
 mod handles;
+mod histograms;
 mod lines;
 pub mod links;
 pub mod process;
@@ -14,7 +15,7 @@ use handles::Handles;
 use lines::{LineWriter, Lines};
 use meridian_env::Clock as _;
 use metrics::{Counter, Histogram, counter, describe_counter, describe_gauge, describe_histogram, gauge, histogram};
-use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
+use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use std::{
     backtrace::{Backtrace, BacktraceStatus},
     fmt,
@@ -200,26 +201,16 @@ pub const SNAPSHOT_INSTALLED: &str = "a snapshot of the leader's is in force";
 /// The same for each damage that a node finds.
 pub const DAMAGE_FOUND: &str = "data is damaged";
 
-/// Buckets of every `_seconds` histogram.
-const SECONDS: &[f64] =
-    &[0.000_1, 0.000_25, 0.000_5, 0.001, 0.002_5, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0];
-/// Buckets of every `_items` histogram.
-const ITEMS: &[f64] = &[1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0, 256.0, 512.0, 1024.0];
-
 static HANDLE: OnceLock<PrometheusHandle> = OnceLock::new();
 
-/// Starts to collect metrics in this process, and returns the handle that renders them. Further calls only return the
+/// Starts to collect metrics in this process, and returns the handle that renders counters and gauges. Further calls only return the
 /// handle.
 pub fn install_metrics() -> &'static PrometheusHandle {
     HANDLE.get_or_init(|| {
-        let recorder = PrometheusBuilder::new()
-            .set_buckets_for_metric(Matcher::Suffix("_seconds".to_owned()), SECONDS)
-            .and_then(|builder| builder.set_buckets_for_metric(Matcher::Suffix("_items".to_owned()), ITEMS))
-            .expect("the bucket lists are not empty")
-            .build_recorder();
+        let recorder = PrometheusBuilder::new().build_recorder();
         let handle = recorder.handle();
         // A program that embeds this library may have installed a recorder of its own. That one stays.
-        if metrics::set_global_recorder(recorder).is_err() {
+        if metrics::set_global_recorder(histograms::WithHistograms(recorder)).is_err() {
             tracing::warn!("another metrics recorder is installed in this process; /metrics stays empty");
         }
         METRICS.iter().for_each(describe);
@@ -232,7 +223,7 @@ pub fn install_metrics() -> &'static PrometheusHandle {
 /// All metrics, in the text format of Prometheus.
 #[must_use]
 pub fn render_metrics() -> String {
-    install_metrics().render() + &links::render() + &process::render()
+    install_metrics().render() + &histograms::render() + &links::render() + &process::render()
 }
 
 fn describe(metric: &Metric) {
@@ -257,6 +248,14 @@ pub fn observe(name: &'static str, value: f64) {
     thread_local!(static HANDLES: Handles<Histogram> = const { Handles::new() });
     if HANDLE.get().is_some() {
         HANDLES.with(|known| known.with((name, name), || histogram!(name), |values| values.record(value)));
+    }
+}
+
+/// Adds to a counter without labels.
+pub fn count(name: &'static str, more: u64) {
+    thread_local!(static HANDLES: Handles<Counter> = const { Handles::new() });
+    if HANDLE.get().is_some() {
+        HANDLES.with(|known| known.with((name, name), || counter!(name), |counter| counter.increment(more)));
     }
 }
 
@@ -377,10 +376,10 @@ mod tests {
 
     #[test]
     fn metrics_render_with_their_names_and_units() {
-        let handle = install_metrics();
+        install_metrics();
         observe_rpcs("Get", "OK", Duration::from_micros(300), 1);
         observe_reads("linearizable", "leader", 1);
-        let text = handle.render();
+        let text = render_metrics();
         assert!(
             text.contains("meridian_rpc_duration_seconds_bucket{method=\"Get\",code=\"OK\",le=\"0.0005\"} 1"),
             "{text}"

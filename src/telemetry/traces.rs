@@ -117,6 +117,9 @@ pub fn flush() {
     }
 }
 
+/// Marks the context of a request that [`Span::by_chance`] has chosen.
+struct Chosen;
+
 /// A span, or nothing if the request is not traced. It ends when it is dropped.
 #[derive(Default)]
 pub struct Span(Option<Box<Context>>);
@@ -149,8 +152,21 @@ impl Span {
         let span = Self::of_client(|name| {
             Some(if name == "traceparent" { traceparent } else { tracestate }).filter(|header| !header.is_empty())
         });
-        let not_traced = || TRACES.get().map(|_| Box::new(Context::new().with_telemetry_suppressed()));
-        Self(span.0.or_else(not_traced))
+        if span.0.is_some() { span } else { Self::untraced() }
+    }
+
+    /// Makes the random choice of [`Self::of_request`] in advance. A request in the returned span is traced. Any other must
+    /// run in [`Self::untraced`], or begin no span.
+    #[must_use]
+    pub fn by_chance() -> Option<Self> {
+        let is_traced = is_chosen(TRACES.get()?.share, env::fast_random_u64());
+        is_traced.then(|| Self(Some(Box::new(Context::new().with_value(Chosen)))))
+    }
+
+    /// A span in which no request is traced.
+    #[must_use]
+    pub fn untraced() -> Self {
+        Self(TRACES.get().map(|_| Box::new(Context::new().with_telemetry_suppressed())))
     }
 
     /// The current span.
@@ -185,8 +201,9 @@ impl Span {
         let Some(traces) = TRACES.get() else { return Self(None) };
         let parent = Context::current();
         let client = parent.span().span_context().clone();
-        let is_traced = !parent.is_telemetry_suppressed()
-            && if client.is_valid() { client.is_sampled() } else { is_chosen(traces.share, env::fast_random_u64()) };
+        let by_chance = || parent.get::<Chosen>().is_some() || is_chosen(traces.share, env::fast_random_u64());
+        let is_traced =
+            !parent.is_telemetry_suppressed() && if client.is_valid() { client.is_sampled() } else { by_chance() };
         if is_traced { Self::begin(traces, method, SpanKind::Server, &parent) } else { Self(None) }
     }
 
