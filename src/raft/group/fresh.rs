@@ -1,4 +1,4 @@
-//! Bounded reads: how a replica knows that its state is not older than a bound.
+//! How a replica knows without a message that its state is fresh enough: by its lease, or by the time of its last read index.
 
 use crate::{
     Group, Machine,
@@ -27,6 +27,18 @@ struct Refresh {
 }
 
 impl<M: Machine> Group<M> {
+    /// Whether [`Self::read_index`] by the lease would succeed without a wait. The caller may then read instead of calling it.
+    #[must_use]
+    pub fn is_fresh_by_lease(&self) -> bool {
+        !self.is_stopping() && self.0.running.reads.by_lease().is_some_and(|index| self.has_applied(index))
+    }
+
+    /// Whether this replica has applied `index`.
+    #[must_use]
+    pub fn has_applied(&self, index: u64) -> bool {
+        self.0.cell.applied_index.applied() >= index
+    }
+
     /// Waits until this replica has every write that was acknowledged more than `bound` before this call. Returns an
     /// upper limit of its staleness: it has every write that was acknowledged longer ago than that. The result is right
     /// even if this node's clock is slow by a fifth.
@@ -37,25 +49,32 @@ impl<M: Machine> Group<M> {
     /// # Errors
     /// See [`ReadIndexError`].
     pub async fn fresh_within(&self, bound: Duration, deadline: Instant) -> Result<Duration, ReadIndexError> {
-        let clock = &self.0.running.hub.clock;
-        let since = |at| longest_real_time(clock.elapsed().saturating_sub(at));
-        let latest = *self.0.fresh.latest.lock();
-        if let Some((stale, took)) =
-            latest.map(|latest| (since(latest.at), latest.took)).filter(|(stale, _)| *stale <= bound)
-        {
-            let needed = (bound / 2).max(2 * longest_real_time(took));
-            if stale + needed > bound && !self.0.fresh.refreshing.swap(true, Ordering::AcqRel) {
-                let group = self.clone();
-                meridian_env::spawn(async move {
-                    // If it fails, the next read fetches a read index itself.
-                    let lease = group.0.running.hub.config.lease();
-                    let _ = group.refresh(Instant::now() + lease + 4 * group.quorum_round_trip()).await;
-                    group.0.fresh.refreshing.store(false, Ordering::Release);
-                });
-            }
-            return Ok(stale);
+        match self.staleness_within(bound) {
+            Some(stale) => Ok(stale),
+            None => self.refresh(deadline).await.map(|at| self.longest_time_since(at)),
         }
-        self.refresh(deadline).await.map(since)
+    }
+
+    /// As [`Self::fresh_within`]. `None`: it would have to wait.
+    #[must_use]
+    pub fn staleness_within(&self, bound: Duration) -> Option<Duration> {
+        let Refresh { at, took } = (*self.0.fresh.latest.lock())?;
+        let stale = Some(self.longest_time_since(at)).filter(|stale| *stale <= bound)?;
+        let needed = (bound / 2).max(2 * longest_real_time(took));
+        if stale + needed > bound && !self.0.fresh.refreshing.swap(true, Ordering::AcqRel) {
+            let group = self.clone();
+            meridian_env::spawn(async move {
+                // If it fails, the next read fetches a read index itself.
+                let lease = group.0.running.hub.config.lease();
+                let _ = group.refresh(Instant::now() + lease + 4 * group.quorum_round_trip()).await;
+                group.0.fresh.refreshing.store(false, Ordering::Release);
+            });
+        }
+        Some(stale)
+    }
+
+    fn longest_time_since(&self, at: Duration) -> Duration {
+        longest_real_time(self.0.running.hub.clock.elapsed().saturating_sub(at))
     }
 
     /// Notes the time and then waits for a read index: afterwards this replica has every write acknowledged before that

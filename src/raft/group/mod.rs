@@ -299,6 +299,12 @@ impl<M: Machine> Group<M> {
         self.0.cell.read_long(read).await
     }
 
+    /// Whether [`Self::until_free`] would wait.
+    #[must_use]
+    pub fn is_busy(&self) -> bool {
+        self.0.cell.is_busy()
+    }
+
     /// Waits for the end of a long entry or a long read. Neither waits for anything, so it ends.
     pub async fn until_free(&self) {
         self.0.cell.until_free().await;

@@ -76,6 +76,7 @@ impl RaftNetworkV2<Types> for PeerClient {
         request: TransferLeaderRequest<Types>,
         _option: RPCOption,
     ) -> Result<openraft::raft::TransferLeaderResponse<Types>, RPCError<Types>> {
+        self.network.contact.begin_transfer(request.from_leader().leader_id.term);
         let body = messages::encode_transfer(self.address(), &request);
         self.ask(Kind::RaftTransfer, body).await?;
         Ok(Ok(()))

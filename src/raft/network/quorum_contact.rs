@@ -10,11 +10,13 @@
 //! Invariants:
 //! * the lease counts only the promises whose length the follower has stated, and only for a part of that length;
 //! * a recorded time counts from before the request was sent;
-//! * it counts only in the term in which the request was sent.
+//! * it counts only in the term in which the request was sent;
+//! * no promise counts in a term whose leader has begun a transfer, because that releases the followers.
 
-use crate::storage::state_machine::Raft;
+use crate::{storage::state_machine::Raft, types::Types};
 use meridian_base::{hard_invariant, key::ReplicaId};
 use meridian_env::Clock;
+use openraft::RaftMetrics;
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, pin::pin, sync::Arc, time::Duration};
 use tokio::{
@@ -29,7 +31,7 @@ const LEASE_WANTED_FOR: Duration = Duration::from_secs(10);
 pub(crate) const LEASE_TENTHS: u32 = 8;
 
 /// The part of a lease in which the leader answers alone.
-pub(crate) fn trusted_part(lease: Duration) -> Duration {
+fn trusted_part(lease: Duration) -> Duration {
     lease * LEASE_TENTHS / 10
 }
 
@@ -42,6 +44,9 @@ struct Answers {
     asked_at: Times,
     /// Until when the leader trusts the follower's promise.
     trusted_until: Times,
+    /// The latest term in which this replica has begun to transfer its leadership.
+    transferred_in: Option<u64>,
+    lease_wanted_until: Duration,
 }
 
 /// When each follower last answered one leader.
@@ -49,13 +54,12 @@ pub(crate) struct QuorumContact {
     me: ReplicaId,
     clock: Arc<dyn Clock>,
     answers: Mutex<Answers>,
-    lease_wanted_until: Mutex<Duration>,
     news: Notify,
 }
 
 impl QuorumContact {
     pub(crate) fn new(me: ReplicaId, clock: Arc<dyn Clock>) -> Self {
-        Self { me, clock, answers: Mutex::default(), lease_wanted_until: Mutex::default(), news: Notify::new() }
+        Self { me, clock, answers: Mutex::default(), news: Notify::new() }
     }
 
     /// The clock of all times here.
@@ -63,14 +67,15 @@ impl QuorumContact {
         self.clock.elapsed()
     }
 
-    /// Notes a `lease` read.
-    pub(crate) fn want_lease(&self) {
-        *self.lease_wanted_until.lock() = self.now() + LEASE_WANTED_FOR;
+    /// Ends the lease of this term. To be called before a follower is told of a transfer.
+    pub(crate) fn begin_transfer(&self, term: u64) {
+        let mut answers = self.answers.lock();
+        answers.transferred_in = answers.transferred_in.max(Some(term));
     }
 
     /// Whether there was a `lease` read shortly before `now`.
     pub(crate) fn is_lease_wanted(&self, now: Duration) -> bool {
-        now < *self.lease_wanted_until.lock()
+        now < self.answers.lock().lease_wanted_until
     }
 
     /// Records that `by` follows the leader of `term`, and has answered a request that was sent at `asked_at`. `lease` is the
@@ -90,16 +95,16 @@ impl QuorumContact {
         self.news.notify_waiters();
     }
 
-    /// Whether a quorum has given promises that are still trusted.
-    pub(crate) fn has_promises(&self, raft: &Raft) -> bool {
-        self.has_quorum_since(raft, self.now(), |answers| &answers.trusted_until)
+    /// Notes a `lease` read. Returns whether a quorum has given promises that are still trusted.
+    pub(crate) fn use_lease(&self, metrics: &RaftMetrics<Types>) -> bool {
+        let now = self.now();
+        let mut answers = self.answers.lock();
+        answers.lease_wanted_until = now + LEASE_WANTED_FOR;
+        answers.transferred_in < Some(metrics.current_term)
+            && self.has_quorum_since(metrics, now, &answers.trusted_until)
     }
 
-    fn has_quorum_since(&self, raft: &Raft, since: Duration, counted: fn(&Answers) -> &Times) -> bool {
-        let metrics = raft.metrics();
-        let metrics = metrics.borrow();
-        let answers = self.answers.lock();
-        let answered = counted(&answers);
+    fn has_quorum_since(&self, metrics: &RaftMetrics<Types>, since: Duration, answered: &Times) -> bool {
         let counts = |id: &&u64| {
             let lately = |(term, at): &(u64, Duration)| *term == metrics.current_term && *at >= since;
             **id == self.me.0 || answered.get(&ReplicaId(**id)).is_some_and(lately)
@@ -114,7 +119,7 @@ impl QuorumContact {
         loop {
             let mut news = pin!(self.news.notified());
             news.as_mut().enable();
-            if self.has_quorum_since(raft, since, |answers| &answers.asked_at) {
+            if self.has_quorum_since(&raft.metrics().borrow(), since, &self.answers.lock().asked_at) {
                 return true;
             }
             if timeout_at(until, news).await.is_err() {

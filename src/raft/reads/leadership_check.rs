@@ -24,11 +24,7 @@
 //! * a voter says yes only while its latest durable vote is for the leader that asks.
 
 use crate::{
-    network::{
-        client::Network,
-        messages::Address,
-        quorum_contact::{LEASE_TENTHS, trusted_part},
-    },
+    network::{client::Network, messages::Address, quorum_contact::LEASE_TENTHS},
     reads::shared_checks::SharedChecks,
     storage::{log::Log, machine::AnyMachine, state_machine::Raft},
     types::{LogId, Types, Vote},
@@ -140,8 +136,7 @@ impl Leader {
 
     /// The same by the lease, or else by heartbeats. These ask for the lease that later reads can trust.
     pub(crate) async fn check_lease(&self) -> ReadIndexResult {
-        self.network.contact.want_lease();
-        match self.trust_lease().await? {
+        match self.trust_lease() {
             Some(at) => Ok(at),
             None => self.send_heartbeats().await,
         }
@@ -163,18 +158,18 @@ impl Leader {
         Some((vote, self.network.fast_quorum.voters(&metrics)?))
     }
 
-    /// `None` unless the promises of a quorum are still trusted, even if openraft believes so; see
-    /// [`quorum_contact`](super::super::network::quorum_contact).
-    async fn trust_lease(&self) -> Result<Option<LogId>, ReadIndexError> {
-        let trusted = trusted_part(self.lease);
-        let at = self.ask_openraft(LinearizerOption::new(Some(trusted), true)).await?;
+    /// A read index without any wait. `None` unless the [promises](super::super::network::quorum_contact) of a quorum are still
+    /// trusted, and while the members change.
+    pub(crate) fn trust_lease(&self) -> Option<LogId> {
+        let metrics = self.network.fast_quorum.metrics()?;
+        let has_promises = self.network.contact.use_lease(&metrics);
         // The late successor of an earlier leader may get votes despite this lease: from nodes of 0.4, and if that leader had
         // the same term. Its log is too old for that once a quorum has an entry of this leader.
-        let vote = self.network.fast_quorum.metrics().and_then(|metrics| established_vote(&metrics));
-        if vote.is_none_or(|vote| vote.leader_id != at.leader_id) {
-            return Ok(None);
-        }
-        Ok(self.network.contact.has_promises(&self.raft).then_some(at))
+        let vote = established_vote(&metrics)?;
+        self.network.fast_quorum.all_voters(&metrics)?;
+        drop(metrics);
+        // This replica is a member of the quorum, too.
+        (has_promises && self.log.vote() == Some(vote)).then(|| LogId::new(vote.leader_id, self.seen_index()))
     }
 
     /// Has openraft send heartbeats, and waits until a quorum has answered requests that were sent from now on.

@@ -173,6 +173,15 @@ impl ReadIndexes {
         }
     }
 
+    /// A read index if this replica leads, is awake, and can trust its lease.
+    pub(crate) fn by_lease(&self) -> Option<u64> {
+        let is_leader = self.leadership.borrow().leader == Some(self.leader.me);
+        if !is_leader || self.leader.network.vote_times.is_core_blocked() || self.sleeper.touch() {
+            return None;
+        }
+        self.leader.trust_lease().map(|at| at.index)
+    }
+
     /// A read index from this replica. Fails unless it leads.
     pub(crate) async fn get_as_leader(&self, check: LeadershipCheck, deadline: Instant) -> ReadIndexResult {
         if let Some(at) = self.leader.unchecked(check) {

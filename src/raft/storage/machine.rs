@@ -265,6 +265,10 @@ impl<M: Machine> MachineCell<M> {
         self.state.read_long(State::summary, |state| read(&state.machine)).await
     }
 
+    pub(crate) fn is_busy(&self) -> bool {
+        self.state.is_busy()
+    }
+
     /// Waits until no long work holds the machine.
     pub(crate) async fn until_free(&self) {
         if self.state.is_busy() {
