@@ -5,6 +5,9 @@
 //! until all other tasks that are ready have run and have written their answers, too. A long write is sent at once,
 //! after the buffered bytes.
 //!
+//! Waiting for the other tasks takes two more turns of the connection's task. A client with one request at a time gains nothing
+//! by it. So once several buffers in a row had only one write, the first write after each read is sent at once.
+//!
 //! Invariants:
 //! * bytes are sent in the order in which they were written;
 //! * the buffer is sent when the connection's task has found nothing to read twice since the first write into it. That
@@ -24,6 +27,8 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 const BUFFER_BYTES_MAX: usize = 32 << 10;
 /// Slices in one vectored write, including the buffer.
 const SLICES_MAX: usize = 16;
+/// After this many buffers with only one write, the client counts as one with lone requests.
+const LONE_WRITES_MIN: u8 = 8;
 
 /// A stream of bytes in both directions that buffers short writes.
 #[derive(Debug)]
@@ -31,6 +36,10 @@ pub struct CoalescedStream<S> {
     stream: S,
     buffer: BytesMut,
     flush: FlushState,
+    /// How many buffers in a row had only one write.
+    lone_writes: u8,
+    /// Whether bytes have arrived since the last write.
+    has_read: bool,
 }
 
 /// When the buffer is to be sent. The first write wakes the connection's task, which runs before the tasks that will
@@ -49,7 +58,7 @@ impl<S> CoalescedStream<S> {
     /// Wraps a stream.
     #[must_use]
     pub fn new(stream: S) -> Self {
-        Self { stream, buffer: BytesMut::new(), flush: FlushState::Empty }
+        Self { stream, buffer: BytesMut::new(), flush: FlushState::Empty, lone_writes: 0, has_read: false }
     }
 
     /// The stream.
@@ -117,6 +126,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for CoalescedStream<S> {
         let read = Pin::new(&mut self.stream).poll_read(cx, buf);
         if read.is_pending() {
             self.nothing_to_read(cx)?;
+        } else {
+            self.has_read = true;
         }
         read
     }
@@ -134,9 +145,16 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for CoalescedStream<S> {
     ) -> Poll<io::Result<usize>> {
         let this = &mut *self;
         let length: usize = pieces.iter().map(|piece| piece.len()).sum();
+        let is_first = matches!(this.flush, FlushState::Empty);
+        let is_answer = std::mem::take(&mut this.has_read) && is_first;
+        if is_answer && this.lone_writes == LONE_WRITES_MIN {
+            // HTTP/2 flushes after it.
+            return Pin::new(&mut this.stream).poll_write_vectored(cx, pieces);
+        }
+        this.lone_writes = if is_answer { this.lone_writes + 1 } else { 0 };
         if this.buffer.len() + length <= BUFFER_BYTES_MAX {
             pieces.iter().for_each(|piece| this.buffer.extend_from_slice(piece));
-            if matches!(this.flush, FlushState::Empty) && length > 0 {
+            if is_first && length > 0 {
                 this.flush = FlushState::LetOthersRun;
                 cx.waker().wake_by_ref();
             }
@@ -250,6 +268,23 @@ mod tests {
         assert_eq!(stream.stream.writes, [b"one two three"]);
         run_task(&mut stream);
         assert_eq!(stream.stream.writes.len(), 1, "nothing is left");
+    }
+
+    #[test]
+    fn lone_answers_are_sent_at_once_until_a_read_has_several() {
+        let mut stream = stream_with(usize::MAX);
+        let mut sent_at_once = |answers: usize| {
+            stream.stream.writes.clear();
+            stream.has_read = true;
+            (0..answers).for_each(|_| write(&mut stream, b"a"));
+            let at_once = stream.stream.writes.len();
+            run_task(&mut stream);
+            run_task(&mut stream);
+            assert_eq!(stream.stream.writes.concat().len(), answers);
+            at_once
+        };
+        assert!((0..LONE_WRITES_MIN).all(|_| sent_at_once(1) == 0));
+        assert_eq!([1, 1, 5, 5, 1].map(sent_at_once), [1, 1, 1, 0, 0]);
     }
 
     #[test]
