@@ -3,6 +3,8 @@
 //! Requests that wait at the same time go out as one message, and answers may come back in any order. Each request has
 //! an id that its answer repeats.
 //!
+//! A task collects the requests of many callers. While there is only one caller, it hands its request to the stream itself.
+//!
 //! The connection is made when the first request needs it. When it is lost, all requests under way fail at once. For
 //! 100 ms after that, new requests fail without a try, so that the caller turns to another node.
 //!
@@ -65,6 +67,8 @@ pub const ANSWER_BYTES_MAX: usize = RECEIVED_BYTES_MAX;
 const NO_REQUEST: u64 = 0;
 /// For this time after a connection was lost or refused, requests fail without a try.
 const DOWN_FOR: Duration = Duration::from_millis(100);
+/// After this many lone answers, a request does not wait for those of other callers.
+const LONE_ANSWERS_MIN: u8 = 2;
 
 /// A connection to one node. Dropping it ends the connection, or the attempt to make one.
 #[derive(Debug)]
@@ -101,6 +105,8 @@ struct Shared {
     seen: AtomicU64,
     /// Tells that an attempt to connect has ended.
     attempted: Notify,
+    /// Counts the messages of this and other pipelines of a client.
+    messages: Arc<AtomicU64>,
 }
 
 #[derive(Debug, Default)]
@@ -112,6 +118,10 @@ struct State {
     down: Option<(Instant, Error)>,
     /// How long the last TCP handshake took.
     handshake_time: Option<Duration>,
+    /// Takes batches while there is a connection.
+    stream: Option<mpsc::Sender<Vec<Queued>>>,
+    /// How many messages in a row have answered the only pending request.
+    lone_answers: u8,
 }
 
 impl State {
@@ -141,7 +151,13 @@ impl Pipeline {
 
     /// The same, for a node whose address was checked.
     pub(super) fn to(target: Target) -> Self {
-        let (shared, address) = (Arc::new(Shared::new(IN_FLIGHT_MAX)), target.address().to_owned());
+        Self::counting(target, Arc::default())
+    }
+
+    /// The same. Each message adds one to `messages`.
+    pub(super) fn counting(target: Target, messages: Arc<AtomicU64>) -> Self {
+        let shared = Arc::new(Shared { messages, ..Shared::new(IN_FLIGHT_MAX) });
+        let address = target.address().to_owned();
         let (queue, queued) = mpsc::channel(IN_FLIGHT_MAX);
         let task = env::spawn(Arc::clone(&shared).run(queued, target)).abort_handle();
         Self { address, shared, queue, task }
@@ -216,9 +232,9 @@ impl Pipeline {
     pub(super) async fn exchange(&self, body: Vec<u8>, deadline: Instant) -> Result<Part, Error> {
         let _slot = self.slot(deadline).await?;
         let bytes = body.len();
-        let (id, answer) = self.shared.begin(body, deadline)?;
+        let Begun { id, answer, is_queued } = self.shared.begin(body, deadline)?;
         let mut pending = RemoveOnDrop { shared: &self.shared, id: Some(id) };
-        if let Err(error) = self.queue.try_send(Queued { id, bytes }) {
+        if !is_queued && let Err(error) = self.queue.try_send(Queued { id, bytes }) {
             return Err(match error {
                 mpsc::error::TrySendError::Full(_) => self.overloaded(),
                 mpsc::error::TrySendError::Closed(_) => {
@@ -260,6 +276,14 @@ impl Pipeline {
     }
 }
 
+/// A request that is pending.
+struct Begun {
+    id: u64,
+    answer: reminder::Receiver<Answer>,
+    /// Whether the stream has it already.
+    is_queued: bool,
+}
+
 /// Removes a pending request when its caller stops waiting.
 struct RemoveOnDrop<'a> {
     shared: &'a Shared,
@@ -280,6 +304,8 @@ struct ReleaseCallers<'a>(&'a Shared);
 
 impl Drop for ReleaseCallers<'_> {
     fn drop(&mut self) {
+        let stream = self.0.state.lock().stream.take();
+        drop(stream);
         let pending = std::mem::take(&mut self.0.state.lock().pending.requests);
         // After the lock was released, because callers that wake take it.
         drop(pending);
@@ -303,16 +329,23 @@ impl Shared {
             is_connected: AtomicBool::new(false),
             seen: AtomicU64::new(0),
             attempted: Notify::new(),
+            messages: Arc::default(),
         }
     }
 
-    /// Adds a pending request. Returns its id, and where its answer will come.
-    fn begin(&self, body: Vec<u8>, deadline: Instant) -> Result<(u64, reminder::Receiver<Answer>), Error> {
+    /// Adds a pending request.
+    fn begin(&self, body: Vec<u8>, deadline: Instant) -> Result<Begun, Error> {
         let mut state = self.state.lock();
         if let Some(why) = state.refusal() {
             return Err(why.outcome(Outcome::NotApplied));
         }
-        Ok(self.add(&mut state, body, deadline))
+        let bytes = body.len();
+        let is_lone = state.lone_answers >= LONE_ANSWERS_MIN && state.pending.requests.is_empty();
+        let (id, answer) = self.add(&mut state, body, deadline);
+        let stream = state.stream.as_ref().filter(|_| is_lone).cloned();
+        drop(state);
+        let is_queued = stream.is_some_and(|stream| stream.try_send(vec![Queued { id, bytes }]).is_ok());
+        Ok(Begun { id, answer, is_queued })
     }
 
     /// The same under the lock, when the request is not refused.
@@ -412,6 +445,7 @@ impl Shared {
         let (proof, opened) = tokio::join!(cluster_id::prove(&channel, limit), opened);
         let mut answers = opened?;
         proof?;
+        self.state.lock().stream = Some(out.clone());
         self.is_connected.store(true, Ordering::Relaxed);
         self.attempted.notify_waiters();
         let read = async {
@@ -481,6 +515,7 @@ impl Shared {
             count += 1;
         }
         drop(state);
+        self.messages.fetch_add(1, Ordering::Relaxed);
         if count == 0 { self.next_message(batch) } else { Some((count, Requests::of_pieces(vec![message.into()]))) }
     }
 
@@ -492,6 +527,8 @@ impl Shared {
             let reply = reply?;
             answered.extend(state.pending.remove(batch::reply_id(&reply)?).map(|request| (request, reply)));
         }
+        let is_lone = answered.len() == 1 && state.pending.requests.is_empty();
+        state.lone_answers = if is_lone { state.lone_answers.saturating_add(1) } else { 0 };
         drop(state);
         for (request, reply) in answered {
             request.answer.send(Ok(reply));
@@ -503,6 +540,7 @@ impl Shared {
         let pending = {
             let mut state = self.state.lock();
             state.down = Some((Instant::now() + DOWN_FOR, why.clone()));
+            state.stream = None;
             std::mem::take(&mut state.pending.requests)
         };
         pending.into_iter().for_each(|(_, request)| request.fail(why.clone()));

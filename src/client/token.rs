@@ -58,6 +58,13 @@ impl SessionToken {
         Self { seen: BTreeMap::from([(partition, seen)]) }
     }
 
+    /// The bytes of [`Self::of`].
+    #[doc(hidden)]
+    #[must_use]
+    pub fn encoded(partition: PartitionId, seen: Seen) -> Bytes {
+        Bytes::copy_from_slice(&record(partition, seen))
+    }
+
     /// The token of an answer that was routed by this version of the map.
     #[must_use]
     pub fn of_map(version: u64) -> Self {

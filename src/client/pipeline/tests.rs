@@ -298,7 +298,7 @@ async fn a_refused_connection_is_not_applied() {
 }
 
 fn queued(shared: &Shared, body: Vec<u8>) -> Queued {
-    Queued { bytes: body.len(), id: shared.begin(body, within_ms(1_000)).unwrap().0 }
+    Queued { bytes: body.len(), id: shared.begin(body, within_ms(1_000)).unwrap().id }
 }
 
 #[tokio::test]

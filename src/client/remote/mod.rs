@@ -515,6 +515,10 @@ impl Caller for Arc<RemoteCaller> {
         true
     }
 
+    fn messages_sent(&self) -> Option<u64> {
+        Some(self.nodes.messages.load(std::sync::atomic::Ordering::Relaxed))
+    }
+
     fn may_omit_route(&self) -> bool {
         true
     }

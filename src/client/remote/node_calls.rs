@@ -72,6 +72,8 @@ pub(crate) struct NodeCalls {
     relay: Mutex<Relay>,
     /// The highest version in any answer.
     seen: AtomicU64,
+    /// How many messages were sent.
+    pub(super) messages: Arc<AtomicU64>,
     /// The token of the source when the connections were last replaced, or at the start.
     token: Mutex<Option<HeaderValue>>,
     /// How often the connections were replaced because of a new token.
@@ -121,6 +123,7 @@ impl NodeCalls {
         let token = connector.token().and_then(|source| source.read().ok());
         Self {
             connector,
+            messages: Arc::default(),
             token: Mutex::new(token.map(|token| token.header)),
             token_changes: AtomicU64::new(0),
             pipelines: RwLock::default(),
@@ -353,7 +356,10 @@ impl NodeCalls {
         if let Some(pipeline) = pipelines.get(&(to, used)) {
             return Ok(Arc::clone(pipeline));
         }
-        let pipeline = Arc::new(Pipeline::to(self.connector.target(&node.address)?.meant_for(to)));
+        let pipeline = Arc::new(Pipeline::counting(
+            self.connector.target(&node.address)?.meant_for(to),
+            Arc::clone(&self.messages),
+        ));
         pipelines.insert((to, used), Arc::clone(&pipeline));
         Ok(pipeline)
     }

@@ -195,6 +195,12 @@ pub trait Caller: Send + Sync + 'static {
         None
     }
 
+    /// How many messages were sent, if requests share them. Weak reads then change their replica only between two messages.
+    #[doc(hidden)]
+    fn messages_sent(&self) -> Option<u64> {
+        None
+    }
+
     /// Whether the router measures round trips with pings. [`Self::round_trip_to`] is only its first guess then.
     #[doc(hidden)]
     fn needs_pings(&self) -> bool {

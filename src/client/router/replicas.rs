@@ -20,7 +20,7 @@ use meridian_proto::{
 use parking_lot::Mutex;
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::atomic::{AtomicUsize, Ordering},
+    sync::atomic::{AtomicU64, AtomicUsize, Ordering},
     time::Duration,
 };
 use tokio::{
@@ -40,6 +40,8 @@ pub(super) struct Replicas<C> {
     hot: Mutex<BTreeMap<PartitionId, Instant>>,
     /// Goes up with every choice between equal nodes, to spread the requests over them.
     turn: AtomicUsize,
+    /// [`Caller::messages_sent`] at the last choice for a weak read.
+    messages_at_turn: AtomicU64,
     /// Whether the router was dropped.
     is_closed: watch::Sender<bool>,
 }
@@ -59,6 +61,7 @@ impl<C: Caller> Replicas<C> {
             distances: Distances::default(),
             hot: Mutex::default(),
             turn: AtomicUsize::new(0),
+            messages_at_turn: AtomicU64::new(0),
             is_closed: watch::Sender::new(false),
         }
     }
@@ -144,7 +147,7 @@ impl<C: Caller> Replicas<C> {
         let open = members.filter(|node| !asked.contains(node) && !is_suspected(*node));
         // Without pings, only a request makes the connection whose round trip can then be measured.
         let tries_unknown = serve == Serve::NearestFirst && !self.caller.needs_pings();
-        self.distances.nearest(open, serve, tries_unknown, || self.next_turn())
+        self.distances.nearest(open, serve, tries_unknown, || self.turn_of_message())
     }
 
     /// The member at which a linearizable read is answered soonest; `None` if no leader is known.
@@ -272,6 +275,16 @@ impl<C: Caller> Replicas<C> {
                 self.suspects.add(node);
                 Err(error)
             }
+        }
+    }
+
+    /// The same turn for all reads until a message leaves. Otherwise three replicas would each get a third of every bundle.
+    fn turn_of_message(&self) -> usize {
+        match self.caller.messages_sent() {
+            Some(sent) if self.messages_at_turn.swap(sent, Ordering::Relaxed) == sent => {
+                self.turn.load(Ordering::Relaxed).wrapping_sub(1)
+            }
+            _ => self.next_turn(),
         }
     }
 
