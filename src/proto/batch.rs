@@ -11,7 +11,7 @@ use super::{
     op::{self, Answer, Op},
     part::{DEADLINE_MS, GET, ID, WRITE},
     plain,
-    rows::{Head, RowBody},
+    rows::{Head, PACKED_ROWS, RowBody},
     v1,
 };
 use bytes::{Buf, BufMut, Bytes};
@@ -34,8 +34,6 @@ const SEEN: u32 = 2;
 /// Fields and tags of `Request` and `Reply`. `part` has those that `plain` needs too.
 const ROUTE: u32 = 3;
 const SCAN: u8 = 0x7A;
-/// Tag of `ScanReply`.
-const PACKED_ROWS: u8 = 0x32;
 /// Tags of `GetReply`.
 const FOUND: [u8; 2] = [0x08, 1];
 const ROW: u8 = 0x12;
@@ -258,10 +256,14 @@ pub struct Items {
     bytes: Vec<u8>,
     read: Shared<v1::ReadInfo>,
     info: Shared<v1::WriteInfo>,
+    /// Whether the client gets the packed rows of pages as the field `rows`.
+    has_plain_pages: bool,
 }
 
 /// Most bytes that [`put_reply_head`] writes.
 const REPLY_HEAD_BYTES_MAX: usize = 33;
+/// Room for a usual `ReadInfo` or `WriteInfo`.
+const INFO_BYTES: usize = 96;
 
 /// Writes the first bytes of an answer. The result must follow: the field with the tag `result`, with `length` bytes.
 fn put_reply_head(out: &mut Vec<u8>, id: u64, result: u8, length: usize) {
@@ -270,6 +272,51 @@ fn put_reply_head(out: &mut Vec<u8>, id: u64, result: u8, length: usize) {
     for head in [item, id, result] {
         head.put(out);
     }
+}
+
+/// The bytes of the field `read` of a `GetReply`.
+#[must_use]
+pub fn read_field(read: &v1::ReadInfo) -> Vec<u8> {
+    let mut bytes = Vec::with_capacity(INFO_BYTES);
+    message::encode(READ, read, &mut bytes);
+    bytes
+}
+
+/// Appends the answer to a get to the bytes of a `PipelineReply`. `read` comes from [`read_field`].
+pub fn put_got(out: &mut Vec<u8>, id: u64, is_found: bool, row: Option<&RowBody<'_>>, read: &[u8]) {
+    let found: &[u8] = if is_found { &FOUND } else { &[] };
+    let row_head = row.map_or_else(Head::default, |row| Head::new(ROW, row.len() as u64));
+    let get_len = found.len() + row_head.len() + row.map_or(0, RowBody::len) + read.len();
+    out.reserve(REPLY_HEAD_BYTES_MAX + get_len);
+    put_reply_head(out, id, GET, get_len);
+    out.extend_from_slice(found);
+    row_head.put(out);
+    if let Some(row) = row {
+        row.put(out);
+    }
+    out.extend_from_slice(read);
+}
+
+/// Appends any answer to the bytes of a `PipelineReply`. Unless a page `is_packed`, its client reads the packed rows as the field
+/// `rows`: see [`plain_page`](super::rows::plain_page).
+pub fn put_answer(out: &mut Vec<u8>, id: u64, answer: Answer, is_packed: bool) {
+    match answer {
+        Answer::Scan(mut page) => {
+            let rows = put_page_head(out, id, &mut page, is_packed);
+            out.extend_from_slice(&rows);
+        }
+        other => message::encode(ITEMS, &op::Reply { id, result: Some(other) }, out),
+    }
+}
+
+/// Appends a page up to its packed rows, which are its last field. Returns these rows.
+fn put_page_head(out: &mut Vec<u8>, id: u64, page: &mut v1::ScanReply, is_packed: bool) -> Bytes {
+    let rows = std::mem::take(&mut page.packed_rows);
+    let rows_head = if is_packed { Head::of_bytes(PACKED_ROWS, &rows) } else { Head::default() };
+    put_reply_head(out, id, SCAN, page.encoded_len() + rows_head.len() + rows.len());
+    page.encode_raw(out);
+    rows_head.put(out);
+    rows
 }
 
 /// The last message of one type, and its bytes as a field.
@@ -281,7 +328,7 @@ impl<M: Message + Clone + PartialEq> Shared<M> {
     fn field(&mut self, tag: u32, message: Option<&M>) -> &[u8] {
         let Some(message) = message else { return &[] };
         if self.0.as_ref().is_none_or(|(last, _)| last != message) {
-            let mut bytes = Vec::new();
+            let mut bytes = Vec::with_capacity(INFO_BYTES);
             message::encode(tag, message, &mut bytes);
             self.0 = Some((message.clone(), bytes));
         }
@@ -290,6 +337,12 @@ impl<M: Message + Clone + PartialEq> Shared<M> {
 }
 
 impl Items {
+    /// No answers yet. With `has_plain_pages`, the client gets the packed rows of pages as the field `rows`.
+    #[must_use]
+    pub fn new(has_plain_pages: bool) -> Self {
+        Self { has_plain_pages, ..Self::default() }
+    }
+
     /// Appends an answer.
     pub fn push(&mut self, mut reply: op::Reply) {
         match &mut reply.result {
@@ -308,24 +361,13 @@ impl Items {
 
     fn push_get(&mut self, id: u64, get: &v1::GetReply) {
         let read = self.read.field(READ, get.read.as_ref());
-        let found: &[u8] = if get.found { &FOUND } else { &[] };
-        let row = get.row.as_ref().map(RowBody::of);
-        let row_head = row.as_ref().map_or_else(Head::default, |row| Head::new(ROW, row.len() as u64));
-        let row_len = row_head.len() + row.as_ref().map_or(0, RowBody::len);
-        let get_len = found.len() + row_len + read.len();
-        self.bytes.reserve(REPLY_HEAD_BYTES_MAX + get_len);
-        put_reply_head(&mut self.bytes, id, GET, get_len);
-        self.bytes.extend_from_slice(found);
-        row_head.put(&mut self.bytes);
-        if let Some(row) = row {
-            row.put(&mut self.bytes);
-        }
-        self.bytes.extend_from_slice(read);
+        put_got(&mut self.bytes, id, get.found, get.row.as_ref().map(RowBody::of).as_ref(), read);
     }
 
     fn push_write(&mut self, id: u64, write: &mut v1::WriteReply) {
         let info = write.info.take();
         let info = self.info.field(INFO, info.as_ref());
+        self.bytes.reserve(2 * REPLY_HEAD_BYTES_MAX + info.len());
         if let Some(fields) = plain::written_fields(write) {
             let length = fields.iter().map(Head::len).sum::<usize>();
             put_reply_head(&mut self.bytes, id, WRITE, length + info.len());
@@ -339,12 +381,7 @@ impl Items {
 
     /// The packed rows are the last field of a page, so they can be a piece of their own and are not copied.
     fn push_scan(&mut self, id: u64, scan: &mut v1::ScanReply) {
-        let packed = std::mem::take(&mut scan.packed_rows);
-        let packed_head = Head::of_bytes(PACKED_ROWS, &packed);
-        let scan_len = scan.encoded_len() + packed_head.len() + packed.len();
-        put_reply_head(&mut self.bytes, id, SCAN, scan_len);
-        scan.encode_raw(&mut self.bytes);
-        packed_head.put(&mut self.bytes);
+        let packed = put_page_head(&mut self.bytes, id, scan, !self.has_plain_pages);
         if packed.len() < PIECE_BYTES_MIN {
             self.bytes.extend_from_slice(&packed);
         } else {

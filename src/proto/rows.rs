@@ -18,6 +18,8 @@ const VALUE: u8 = 0x12;
 const VERSION: u8 = 0x18;
 const EXPIRES: u8 = 0x21;
 const LEASE: u8 = 0x29;
+/// Tag of `ScanReply.packed_rows`.
+pub(super) const PACKED_ROWS: u8 = 0x32;
 
 /// Bytes that a row takes in addition to its key and its value, as an estimate.
 pub const ROW_OVERHEAD_BYTES: usize = 24;
@@ -56,7 +58,8 @@ impl<'a> Packer<'a> {
 }
 
 /// The parts of a [`v1::Row`], ready to be written.
-pub(super) struct RowBody<'a> {
+#[derive(Debug)]
+pub struct RowBody<'a> {
     key_head: Head,
     key: &'a [u8],
     value_head: Head,
@@ -68,9 +71,16 @@ pub(super) struct RowBody<'a> {
 impl<'a> RowBody<'a> {
     pub(super) fn of(row: &'a v1::Row) -> Self {
         let v1::Row { key, value, version, expires, lease } = row;
+        Self::new(key, value, *version, *expires, *lease)
+    }
+
+    /// The row with these fields.
+    #[inline]
+    #[must_use]
+    pub fn new(key: &'a [u8], value: &'a [u8], version: u64, expires: u64, lease: u64) -> Self {
         let (key_head, value_head) = (Head::of_bytes(KEY, key), Head::of_bytes(VALUE, value));
-        let version = Head::of_number(VERSION, *version);
-        let tail = [version, Head::of_fixed(EXPIRES, *expires), Head::of_fixed(LEASE, *lease)];
+        let version = Head::of_number(VERSION, version);
+        let tail = [version, Head::of_fixed(EXPIRES, expires), Head::of_fixed(LEASE, lease)];
         Self { key_head, key, value_head, value, tail }
     }
 
@@ -93,7 +103,7 @@ impl<'a> RowBody<'a> {
 pub(super) const HEAD_BYTES_MAX: usize = 11;
 
 /// The first bytes of a field: its tag, and then its length or its number.
-#[derive(Clone, Copy, Default)]
+#[derive(Clone, Copy, Default, Debug)]
 pub(super) struct Head {
     array: [u8; HEAD_BYTES_MAX],
     len: usize,
@@ -176,6 +186,15 @@ pub fn pack(rows: &[v1::Row]) -> Bytes {
 pub fn plain_page(mut page: v1::ScanReply) -> Vec<Bytes> {
     let packed = std::mem::take(&mut page.packed_rows);
     vec![packed, page.encode_to_vec().into()]
+}
+
+/// The bytes of a page with packed rows, in pieces. The rows are not copied.
+#[must_use]
+pub fn packed_page(mut page: v1::ScanReply) -> Vec<Bytes> {
+    let packed = std::mem::take(&mut page.packed_rows);
+    let mut fields = page.encode_to_vec();
+    Head::of_bytes(PACKED_ROWS, &packed).put(&mut fields);
+    vec![fields.into(), packed]
 }
 
 /// Reads packed rows. Their keys and values are slices of `packed`, so nothing is copied.

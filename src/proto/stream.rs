@@ -68,7 +68,9 @@ pub fn response_of(messages: impl Stream<Item = Result<Vec<Bytes>, Status>> + Se
     response
 }
 
-fn frames_of(pieces: &[Bytes]) -> Vec<Frame<Bytes>> {
+/// The frames of one message, with its prefix.
+#[must_use]
+pub fn frames_of(pieces: &[Bytes]) -> Vec<Frame<Bytes>> {
     let length = pieces.iter().map(Bytes::len).sum::<usize>();
     let length = u32::try_from(length).expect("a message is closed long before it has 4 GiB");
     let small: usize = pieces.iter().map(Bytes::len).filter(|length| *length < FRAME_BYTES_MIN).sum();
@@ -92,7 +94,9 @@ fn frames_of(pieces: &[Bytes]) -> Vec<Frame<Bytes>> {
     frames
 }
 
-fn end(status: &Status) -> Frame<Bytes> {
+/// The trailers of a response.
+#[must_use]
+pub fn end(status: &Status) -> Frame<Bytes> {
     let mut trailers = HeaderMap::new();
     status.add_header(&mut trailers).expect("a status is text, or is made so");
     Frame::trailers(trailers)

@@ -1,6 +1,6 @@
 //! gRPC calls, from the connection to the service that answers them.
 //!
-//! hyper reads HTTP/2 requests from the connection. Calls of `Kv` with one message go to [`KvService::call`], all others
+//! hyper reads HTTP/2 requests from the connection. Calls of `Kv` go to [`KvService`], all others
 //! to tonic. Other nodes connect to the same port; their connections carry frames and not HTTP/2.
 //!
 //! Invariants:
@@ -16,6 +16,7 @@ use super::{
         kv_methods::{self, Method},
         listen::{Caller, Connection, Opened},
         newcomers::Expired,
+        rare::Rare,
         response::ResponseBody,
     },
     process::lifecycle::Stage,
@@ -142,17 +143,24 @@ pub(super) async fn until_closed<C: Future<Output = Result<(), E>>, E: Display>(
             tracing::debug!(%error, "a connection ended");
         }
     };
+    let must_leave = Rare::new(async {
+        tokio::select! {
+            biased;
+            () = process.lifecycle.reached(Stage::Closing) => Some(Duration::MAX),
+            () = security.tls_required(), if is_plain => Some(LAST_ANSWERS_MAX),
+            expired = newcomer.expired() => match expired {
+                Expired::Late => Some(LAST_ANSWERS_MAX),
+                // Its place is needed now.
+                Expired::Displaced => None,
+            },
+        }
+    });
     let patience = tokio::select! {
         biased;
         ended = &mut served => return report(ended),
-        () = process.lifecycle.reached(Stage::Closing) => Duration::MAX,
-        () = security.tls_required(), if is_plain => LAST_ANSWERS_MAX,
-        expired = newcomer.expired() => match expired {
-            Expired::Late => LAST_ANSWERS_MAX,
-            // Its place is needed now.
-            Expired::Displaced => return,
-        },
+        patience = must_leave => patience,
     };
+    let Some(patience) = patience else { return };
     say_goodbye(served.as_mut());
     if let Ok(ended) = timeout(patience, served).await {
         report(ended);
@@ -187,9 +195,13 @@ async fn answer(
     if let Some(method) = Method::at(head.uri.path()) {
         return Ok(Box::pin(kv.call(method, sender, &head, body)).await.unwrap_or_else(Status::into_http));
     }
-    head.extensions.insert(sender);
     let uri = head.uri.clone();
-    let mut answer = Box::pin(routed(routes, Request::from_parts(head, Body::new(body)))).await;
+    let mut answer = if uri.path() == meridian_proto::stream::PATH {
+        kv.pipeline(sender, &head.headers, body)
+    } else {
+        head.extensions.insert(sender);
+        Box::pin(routed(routes, Request::from_parts(head, Body::new(body)))).await
+    };
     if let Some(id) = cluster {
         answer.headers_mut().insert(CLUSTER_HEADER, id);
     }

@@ -25,12 +25,9 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use meridian_env::{self as env, net};
 use meridian_tls as tls;
 use std::{sync::Arc, time::Duration};
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 use tower::ServiceExt as _;
 
-/// How often the samples of histograms are counted into buckets. Until then each sample takes memory. Reading the
-/// metrics counts them too, but a node may run where nobody reads its metrics.
-const UPKEEP_EVERY: Duration = Duration::from_secs(1);
 /// How long a client may take to send the head of a request. Idle connections end after this time, too.
 const HEAD_MAX: Duration = Duration::from_secs(60);
 
@@ -95,15 +92,6 @@ async fn open(stream: net::Stream, process: &Process) -> Option<(tls::Stream, Re
     };
     let accepted = timeout(HEAD_MAX, certificates.accept_web(stream)).await.ok()?;
     accepted.inspect_err(|error| refusals::handshake(from, error)).ok().map(|s| (s, reach))
-}
-
-/// Counts the samples of histograms regularly, until the task is aborted.
-pub(crate) async fn upkeep() {
-    let handle = meridian_telemetry::install_metrics();
-    loop {
-        sleep(UPKEEP_EVERY).await;
-        handle.run_upkeep();
-    }
 }
 
 async fn metrics(State(process): State<Arc<Process>>) -> impl IntoResponse {

@@ -400,6 +400,7 @@ async fn start_process(
         audit: process::audit::Audit::default(),
         switches: std::sync::OnceLock::new(),
         newcomers: port::newcomers::Newcomers::default(),
+        shared_waits: rows::shared_waits::SharedWaits::default(),
         client_certificates: process::client_certificates::ClientCertificates::default(),
         published_at: tokio::sync::Mutex::default(),
         passwords: passwords::Passwords::default(),
@@ -412,7 +413,6 @@ async fn start_process(
     scope.enter(|| {
         let console = console::Console::new(Arc::clone(&process), http);
         env::spawn(http::serve(http_listener, Arc::clone(&process), console));
-        env::spawn(http::upkeep());
         env::spawn(health::log_progress(Arc::clone(&process)));
         env::spawn(access::openness::publish(Arc::clone(&process)));
         env::spawn(Arc::clone(&process).keep_starts());
@@ -503,8 +503,7 @@ async fn serve_grpc(process: Arc<Process>, listener: net::Listener, switch: Kill
     };
     const MADE_BY_BUILD: &str = "the descriptors were made by the build";
     let kv = rows::kv::KvService(Arc::clone(&process));
-    let pipelines = axum::Router::new().route(proto::stream::PATH, rows::kv::pipelines(Arc::clone(&process)));
-    let routes = Routes::from(pipelines)
+    let routes = Routes::default()
         .add_service(HealthServer::new(health::HealthService(Arc::clone(&process))))
         .add_service(reflection().build_v1().expect(MADE_BY_BUILD))
         // grpc_cli, grpcui and Postman use this version.

@@ -1,8 +1,8 @@
 //! Puts requests that arrive on their own into bundles, over all connections of a node.
 //!
 //! Most of what a request costs is the same for one and for a hundred: a leadership check, a place in the queue of a
-//! partition, a frame to another node, timers and metrics. The client library sends bundles. Plain gRPC calls, calls of
-//! etcd's API and requests without a route get theirs here.
+//! partition, a frame to another node, timers and metrics. A busy client library sends bundles. Plain gRPC calls, calls of
+//! etcd's API, requests without a route and those of clients with few callers get theirs here.
 //!
 //! The first request of a bundle starts a task. The task lets the tasks run that are ready, closes the bundle, and executes
 //! it. So no request waits for one that has not arrived.
@@ -17,10 +17,10 @@ use meridian_base::{
     invariant,
 };
 use meridian_client::router::reminder::{self, REMIND_AFTER};
-use meridian_env as env;
-use parking_lot::Mutex;
+use meridian_env::{self as env, Shards};
 use std::{
     collections::{BTreeMap, VecDeque},
+    hash::Hash,
     sync::Arc,
     time::Duration,
 };
@@ -34,7 +34,7 @@ const BUNDLE_BYTES: usize = 256 << 10;
 /// and each slice waits for a leadership check of its own.
 pub const BUNDLE_ROWS: usize = 1_024;
 /// The bytes that a scan counts for each row that it asks for.
-pub(crate) const ASKED_ROW_BYTES: usize = BUNDLE_BYTES / BUNDLE_ROWS;
+pub const ASKED_ROW_BYTES: usize = BUNDLE_BYTES / BUNDLE_ROWS;
 /// A request is compared with this many open bundles of its key, the latest first, before it begins a new one.
 const BUNDLES_LOOKED_AT_MAX: usize = 8;
 /// A bundle that keeps growing is closed after the other tasks have had this many turns.
@@ -43,7 +43,7 @@ const TURNS_MAX: usize = 3;
 const DEADLINE_PART: u32 = 16;
 
 /// The open bundles of requests `R` with answers `A`. Requests of different keys never share a bundle.
-pub(crate) struct Collector<K, R, A>(Mutex<Open<K, R, A>>);
+pub struct Collector<K, R, A>(Shards<Open<K, R, A>>);
 
 struct Open<K, R, A> {
     /// By key and number.
@@ -63,7 +63,9 @@ pub(crate) struct Bundle<R, A> {
 }
 
 /// Those who wait for the answers of a bundle, in the order of their requests.
-pub(crate) struct Callers<A>(VecDeque<reminder::Sender<Result<A, Error>>>);
+pub(crate) struct Callers<A>(VecDeque<Caller<A>>);
+
+type Caller<A> = reminder::Sender<Result<A, Error>>;
 
 impl<A> Callers<A> {
     /// Answers the first caller that has no answer yet.
@@ -100,11 +102,45 @@ pub(crate) struct Joining<R> {
 
 impl<K, R, A> Default for Collector<K, R, A> {
     fn default() -> Self {
-        Self(Mutex::new(Open { bundles: BTreeMap::new(), opened: 0 }))
+        Self(Shards::default())
     }
 }
 
-impl<K: Ord + Copy + Send + 'static, R: Send + 'static, A: Send + 'static> Collector<K, R, A> {
+impl<K, R, A> Default for Open<K, R, A> {
+    fn default() -> Self {
+        Self { bundles: BTreeMap::new(), opened: 0 }
+    }
+}
+
+impl<K, R, A> std::fmt::Debug for Collector<K, R, A> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Collector").finish_non_exhaustive()
+    }
+}
+
+impl<K: Ord + Hash + Copy + Send + 'static, R: Send + 'static> Collector<K, R, ()> {
+    /// Adds a request that has its own way back to its client. So no task waits for it. If it begins a new bundle, `executor` is
+    /// called at once, and its result gets the requests and the deadline of the closed bundle.
+    pub fn hand_over<E, F>(
+        self: &Arc<Self>,
+        key: K,
+        request: R,
+        bytes: usize,
+        deadline: Instant,
+        alike: fn(&R, &R) -> bool,
+        executor: impl FnOnce() -> E,
+    ) where
+        E: FnOnce(Vec<R>, Instant) -> F + Send + 'static,
+        F: Future<Output = ()> + Send + 'static,
+    {
+        self.add(key, Joining { request, bytes, deadline, is_write: false }, None, alike, || {
+            let execute = executor();
+            |bundle| execute(bundle.requests, bundle.deadline)
+        });
+    }
+}
+
+impl<K: Ord + Hash + Copy + Send + 'static, R: Send + 'static, A: Send + 'static> Collector<K, R, A> {
     /// Adds a request to a bundle whose first one is `alike`. If it begins a new bundle, `executor` is called at once, and
     /// its result gets the closed bundle. The future waits for the answer.
     pub(crate) fn join<E, F>(
@@ -118,15 +154,31 @@ impl<K: Ord + Copy + Send + 'static, R: Send + 'static, A: Send + 'static> Colle
         E: FnOnce(Bundle<R, A>) -> F + Send + 'static,
         F: Future<Output = ()> + Send + 'static,
     {
-        let Joining { request, bytes, deadline, is_write } = joining;
+        let is_write = joining.is_write;
         let (caller, answer) = reminder::channel();
-        let mut open = self.0.lock();
+        self.add(key, joining, Some(caller), alike, executor);
+        Answer { answer, is_write }
+    }
+
+    fn add<E, F>(
+        self: &Arc<Self>,
+        key: K,
+        joining: Joining<R>,
+        caller: Option<Caller<A>>,
+        alike: fn(&R, &R) -> bool,
+        executor: impl FnOnce() -> E,
+    ) where
+        E: FnOnce(Bundle<R, A>) -> F + Send + 'static,
+        F: Future<Output = ()> + Send + 'static,
+    {
+        let Joining { request, bytes, deadline, .. } = joining;
+        let mut open = self.0.of_key(key);
         let mut bundles = open.bundles.range_mut((key, 0)..=(key, u64::MAX)).rev().take(BUNDLES_LOOKED_AT_MAX);
         if let Some((_, bundle)) =
             bundles.find(|(_, bundle)| bundle.has_room(deadline) && alike(&bundle.requests[0], &request))
         {
             bundle.add(request, caller, bytes, deadline);
-            return Answer { answer, is_write };
+            return;
         }
         let mut bundle = Bundle::new(deadline);
         bundle.add(request, caller, bytes, deadline);
@@ -134,28 +186,28 @@ impl<K: Ord + Copy + Send + 'static, R: Send + 'static, A: Send + 'static> Colle
         let id = (key, open.opened);
         open.bundles.insert(id, bundle);
         drop(open);
-        let (closing, execute) = (Closing { collector: Arc::clone(self), id }, executor());
+        let closing = Closing { collector: Arc::clone(self), id };
+        let execute = executor();
         env::spawn(async move {
             if let Some(bundle) = closing.close().await {
                 execute(bundle).await;
             }
         });
-        Answer { answer, is_write }
     }
 }
 
 /// Closes a bundle, also if its task is dropped before. Later requests would wait in it for ever.
-struct Closing<K: Ord, R, A> {
+struct Closing<K: Ord + Hash, R, A> {
     collector: Arc<Collector<K, R, A>>,
     id: (K, u64),
 }
 
-impl<K: Ord, R, A> Closing<K, R, A> {
+impl<K: Ord + Hash, R, A> Closing<K, R, A> {
     async fn close(self) -> Option<Bundle<R, A>> {
         let mut count = 1;
         for _ in 0..TURNS_MAX {
             env::let_others_run().await;
-            let now = self.collector.0.lock().bundles.get(&self.id)?.requests.len();
+            let now = self.collector.0.of_key(&self.id.0).bundles.get(&self.id)?.requests.len();
             if std::mem::replace(&mut count, now) == now {
                 break;
             }
@@ -164,11 +216,11 @@ impl<K: Ord, R, A> Closing<K, R, A> {
     }
 
     fn take(&self) -> Option<Bundle<R, A>> {
-        self.collector.0.lock().bundles.remove(&self.id)
+        self.collector.0.of_key(&self.id.0).bundles.remove(&self.id)
     }
 }
 
-impl<K: Ord, R, A> Drop for Closing<K, R, A> {
+impl<K: Ord + Hash, R, A> Drop for Closing<K, R, A> {
     fn drop(&mut self) {
         self.take();
     }
@@ -187,9 +239,9 @@ impl<R, A> Bundle<R, A> {
             && self.latest_deadline.max(deadline) - self.deadline.min(deadline) <= self.spread_max
     }
 
-    fn add(&mut self, request: R, caller: reminder::Sender<Result<A, Error>>, bytes: usize, deadline: Instant) {
+    fn add(&mut self, request: R, caller: Option<Caller<A>>, bytes: usize, deadline: Instant) {
         self.requests.push(request);
-        self.callers.0.push_back(caller);
+        self.callers.0.extend(caller);
         self.bytes += bytes;
         self.deadline = self.deadline.min(deadline);
         self.latest_deadline = self.latest_deadline.max(deadline);
@@ -241,7 +293,7 @@ mod tests {
         let collector = Numbers::default();
         let answers = asked.map(|(key, number, ms)| join(&collector, key, number, 0, ms));
         assert_eq!(bundles(answers).await, [vec![0, 4], vec![1], vec![2], vec![6], vec![8]]);
-        assert!(collector.0.lock().bundles.is_empty());
+        assert!(collector.0.each().all(|open| open.bundles.is_empty()));
     }
 
     #[tokio::test(start_paused = true)]
@@ -261,6 +313,6 @@ mod tests {
         let answer = scope.enter(|| join(&collector, 'a', 0, 0, 1_000));
         scope.abort_all();
         assert_eq!(answer.wait().await.unwrap_err().outcome, Some(Outcome::Unknown));
-        assert!(collector.0.lock().bundles.is_empty());
+        assert!(collector.0.each().all(|open| open.bundles.is_empty()));
     }
 }

@@ -43,9 +43,12 @@ impl<'a> Rules<'a> {
 
     /// Checks that a row can have this key.
     pub fn key(&self, key: Bytes) -> Result<Bytes, Error> {
-        self.length("key", &key)?;
-        query::check_key(self.kind, &key)?;
-        Ok(key)
+        self.check_key(&key).map(|()| key)
+    }
+
+    pub(crate) fn check_key(&self, key: &Bytes) -> Result<(), Error> {
+        self.length("key", key)?;
+        query::check_key(self.kind, key)
     }
 
     fn length(&self, field: &'static str, key: &[u8]) -> Result<(), Error> {

@@ -19,6 +19,7 @@ use super::{
     pages::Pages,
     read_point::{self, Freshness},
     read_stats::ReadStats,
+    reads::at_once::SharedCheck,
     request_counts::{Counts, RequestCounts},
     writes::transactions::is_short_verify,
 };
@@ -44,7 +45,9 @@ use meridian_proto::{
 use meridian_telemetry::{self as telemetry, traces::Span};
 use std::{
     collections::BTreeSet,
+    ops::Range,
     sync::{Arc, Weak},
+    time::Duration,
 };
 use tokio::time::Instant;
 
@@ -87,6 +90,8 @@ pub(super) struct Call<'a> {
     requests: &'a RequestCounts,
     /// The keyspace for which the console counts the requests. `None` if it is internal.
     counted: Option<KeyspaceId>,
+    /// The result of a leadership check that began after the requests had arrived.
+    pub(super) checked: Option<&'a Result<Freshness, Error>>,
 }
 
 impl Executor {
@@ -99,14 +104,24 @@ impl Executor {
     /// Answers the first of several requests that are [`alike`], or a single one of any kind. Removes the answered
     /// requests, and returns one answer for each, in order. It answers at least one. Others are left if their answers
     /// would make the message too large.
-    pub(crate) async fn execute_alike(
+    pub(crate) fn execute_alike(
         &self,
+        requests: &mut Vec<op::Request>,
+        deadline: Instant,
+    ) -> impl Future<Output = Vec<Result<Answer, Error>>> {
+        self.execute_after(None, requests, deadline)
+    }
+
+    /// The same. With a `check`, reads need no leadership check of their own.
+    pub(crate) async fn execute_after(
+        &self,
+        check: Option<&SharedCheck>,
         requests: &mut Vec<op::Request>,
         deadline: Instant,
     ) -> Vec<Result<Answer, Error>> {
         let is_write = is_write(requests.first().and_then(|request| request.op.as_ref()));
         let map = self.node.routing().map();
-        let mut answers = match self.call(&map, requests.first(), deadline) {
+        let mut answers = match self.call(&map, requests.first(), Instant::now()..deadline, check) {
             Ok(Some(call)) => {
                 call.partition.group().until_free().await;
                 let mut answers = call.answer(requests).await;
@@ -134,7 +149,9 @@ impl Executor {
 
     /// Waits for changes in the partition that the request names.
     pub(crate) async fn watch(&self, request: Box<op::Request>, deadline: Instant) -> Result<Answer, Error> {
-        let call = self.call(&self.node.routing().map(), Some(&request), deadline)?.ok_or_else(op::unknown)?;
+        let call = self
+            .call(&self.node.routing().map(), Some(&request), Instant::now()..deadline, None)?
+            .ok_or_else(op::unknown)?;
         let tokens = convert::tokens_of(request.route.and_then(|route| route.tokens));
         let Some(Op::Watch(watch)) = request.op else { return Err(op::unknown()) };
         call.partition.group().until_free().await;
@@ -143,9 +160,16 @@ impl Executor {
 
     /// Checks what is the same for all requests that are like this one. `None` if it opens a session, which needs no
     /// partition.
-    fn call(&self, map: &Map, request: Option<&op::Request>, deadline: Instant) -> Result<Option<Call<'_>>, Error> {
+    pub(super) fn call<'a>(
+        &'a self,
+        map: &Map,
+        request: Option<&op::Request>,
+        time: Range<Instant>,
+        check: Option<&'a SharedCheck>,
+    ) -> Result<Option<Call<'a>>, Error> {
         let op = request.and_then(|request| request.op.as_ref()).ok_or_else(op::unknown)?;
-        let began = Instant::now();
+        let deadline = time.end;
+        let began = check.map_or(time.start, SharedCheck::began);
         if began >= deadline {
             return Err(Error::new(Reason::DeadlineExceeded, "the deadline had passed when the request was looked at"));
         }
@@ -177,6 +201,7 @@ impl Executor {
             pages,
             carrier: &self.carrier,
             leases: &self.leases,
+            checked: check.and_then(|check| check.result_for(&partition)),
             partition,
             rules,
             is_etcd: is_etcd_store(&keyspace.name),
@@ -296,7 +321,7 @@ fn names_leases(op: &Op) -> bool {
 
 impl Call<'_> {
     /// Whether the keyspace no longer has the name that it has in `earlier`.
-    fn has_lost_name(&self, earlier: &Map) -> bool {
+    pub(super) fn has_lost_name(&self, earlier: &Map) -> bool {
         let now = self.node.routing().look();
         let Some(id) = self.counted.filter(|_| now.version() != earlier.version()) else { return false };
         let [before, after] = [earlier, &**now].map(|map| map.keyspaces().get(&id).map(|keyspace| &keyspace.name));
@@ -351,6 +376,9 @@ impl Call<'_> {
 
     /// Waits until the replica is as fresh as the options of a read ask for.
     pub(super) async fn wait_until_fresh(&self, options: Option<v1::ReadOptions>) -> Result<Freshness, Error> {
+        if let Some(checked) = self.checked {
+            return checked.clone();
+        }
         let level = ReadLevel::of(options.as_ref())?;
         let waiting = read_point::wait_for_level(self.node, &self.partition, level, self.deadline);
         Span::of_part("wait until fresh").run(waiting).await
@@ -358,32 +386,38 @@ impl Call<'_> {
 
     /// Reads rows, and describes the replica that they were read from.
     pub(super) fn read_store<T>(&self, point: &Freshness, read: impl FnOnce(&kv::Store) -> T) -> (T, v1::ReadInfo) {
+        self.read_described(point, |store, info| (read(store), info))
+    }
+
+    /// The same, for a caller that needs the description while it reads.
+    pub(super) fn read_described<T>(&self, point: &Freshness, read: impl FnOnce(&kv::Store, v1::ReadInfo) -> T) -> T {
         let group = self.partition.group();
-        // Transactions compare versions only within one epoch of the bounds. The map learns of a merge too late for that.
-        let (value, version, has_locks, bounds, index) = group.read(|machine, applied| {
+        let term = group.leadership().term;
+        let members =
+            self.node.routing().look().partition(self.partition.id).map_or(0, |partition| partition.epoch.members);
+        group.read(|machine, applied| {
             let store = machine.store();
-            (read(store), store.last_version(), store.has_locks(), store.epoch(), applied.index)
-        });
-        let map = self.node.routing().map();
-        let epoch = map.partition(self.partition.id).map(|partition| partition.epoch).unwrap_or_default();
-        let info = v1::ReadInfo {
-            partition: self.partition.id.0,
-            epoch: Some(v1::Epoch { bounds, members: epoch.members }),
-            term: group.leadership().term,
-            applied_index: index,
-            node: self.node.id().0,
-            role: point.role as i32,
-            consistency: point.level as i32,
-            staleness: Some(point.staleness_to_pb()),
-            session_token: SessionToken::of(self.partition.id, Seen { index, version }).encode(),
-            degraded: false,
-            has_locks,
-            is_reserved: false,
-            waits_since: 0,
-            scan: None,
-            at: point.at.unwrap_or(0),
-        };
-        (value, info)
+            let seen = Seen { index: applied.index, version: store.last_version() };
+            let info = v1::ReadInfo {
+                partition: self.partition.id.0,
+                // Transactions compare versions only within one epoch of the bounds. The map learns of a merge too late for that.
+                epoch: Some(v1::Epoch { bounds: store.epoch(), members }),
+                term,
+                applied_index: seen.index,
+                node: self.node.id().0,
+                role: point.role as i32,
+                consistency: point.level as i32,
+                staleness: Some(point.staleness_to_pb()),
+                session_token: SessionToken::encoded(self.partition.id, seen),
+                degraded: false,
+                has_locks: store.has_locks(),
+                is_reserved: false,
+                waits_since: 0,
+                scan: None,
+                at: point.at.unwrap_or(0),
+            };
+            read(store, info)
+        })
     }
 
     /// Returns what was read, and counts the read. Fails with a hint if the keys do not belong to this replica's
@@ -435,9 +469,14 @@ impl Call<'_> {
 
     /// Counts reads that were answered together.
     pub(super) fn count_reads(&self, point: &Freshness, reads: u64) {
+        self.count_reads_after(self.began.elapsed(), point, reads);
+    }
+
+    /// The same, for reads that `took` this long.
+    pub(super) fn count_reads_after(&self, took: Duration, point: &Freshness, reads: u64) {
         telemetry::observe_reads(point.level_name(), point.role_name(), reads);
         let Some(keyspace) = self.counted else { return };
-        self.reads.count(point, self.began.elapsed(), reads);
+        self.reads.count(point, took, reads);
         self.requests.add(keyspace, Counts { reads, ..Counts::default() });
     }
 }

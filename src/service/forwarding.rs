@@ -236,14 +236,16 @@ impl Forwarder {
 }
 
 /// Whether an operation is for one row or a few, and waits for nothing that others of its kind do not wait for.
-pub(super) fn is_short(op: &Op) -> bool {
+#[must_use]
+pub fn is_short(op: &Op) -> bool {
     op.key().is_some() && !op.reserves() && op.leases().next().is_none()
         || short_range_rows(op).is_some()
         || is_short_verify(op)
 }
 
 /// Whether two requests can share a bundle. A write with a time to live can have to wait for the clock of the node.
-fn waits_alike(one: &op::Request, other: &op::Request) -> bool {
+#[must_use]
+pub fn waits_alike(one: &op::Request, other: &op::Request) -> bool {
     let has_ttl = |request: &op::Request| match &request.op {
         Some(Op::Put(put)) => put.ttl_ms > 0 || put.touch,
         Some(Op::Increment(increment)) => increment.ttl_ms > 0,

@@ -28,6 +28,8 @@ pub mod request_counts;
 pub mod responder;
 pub mod writes;
 
+pub use reads::at_once::{SharedCheck, is_short_read};
+
 use meridian_base::error::{Error, Reason};
 
 /// The error of requests that a stopping node refuses.

@@ -3,6 +3,7 @@
 //! [`ReadLevel::of`] decides how fresh an answer must be. Here the replica that is to answer reaches that level:
 //! [`wait_for_level`] waits until the replica may read its rows, or says why it cannot be fresh enough in time.
 
+use bytes::Bytes;
 use meridian_base::{
     error::{Error, Reason},
     feature::Level,
@@ -83,6 +84,49 @@ impl Freshness {
     }
 }
 
+/// The state of the replica, if it may answer at this level without any wait.
+pub(crate) fn level_at_once(partition: &Partition, level: &ReadLevel) -> Option<Freshness> {
+    let group = partition.group();
+    if !matches!(level, ReadLevel::Linearizable | ReadLevel::Lease) {
+        group.announce_reader();
+    }
+    if group.is_busy() {
+        return None;
+    }
+    let (level, staleness) = match level {
+        ReadLevel::Linearizable | ReadLevel::At(_) => return None,
+        ReadLevel::Lease => {
+            let fresh = Freshness {
+                level: v1::Consistency::Lease,
+                role: v1::Role::Leader,
+                staleness: Staleness::None,
+                at: None,
+            };
+            return group.is_fresh_by_lease().then_some(fresh);
+        }
+        ReadLevel::Bounded(bound) => (v1::Consistency::Bounded, stated(group.staleness_within(*bound)?)),
+        ReadLevel::Session(token) => {
+            index_of_session(partition, token.clone()).ok().filter(|index| group.has_applied(*index))?;
+            (v1::Consistency::Session, Staleness::Unknown)
+        }
+        ReadLevel::Eventual => (v1::Consistency::Eventual, Staleness::Unknown),
+    };
+    Some(Freshness { level, role: role_to_pb(group.role()), staleness, at: None })
+}
+
+/// Counts the staleness that an answer states.
+fn stated(staleness: Duration) -> Staleness {
+    telemetry::observe(telemetry::READ_STALENESS_SECONDS, staleness.as_secs_f64());
+    Staleness::AtMost(staleness)
+}
+
+/// The log index that a replica must have applied for a session.
+fn index_of_session(partition: &Partition, token: Bytes) -> Result<u64, Error> {
+    let seen = SessionToken::decode(token)?.seen(partition.id).filter(|_| !planted(Bug::SessionTokenIgnored));
+    // A replica that has applied nothing has no rows yet, for example because it was added after a split.
+    Ok(seen.map_or(1, |seen| seen.index.max(1)))
+}
+
 /// Waits until the replica may answer at this level.
 ///
 /// Each wait is boxed, so that reads that do not wait have no state for it.
@@ -92,10 +136,10 @@ pub(crate) async fn wait_for_level(
     level: ReadLevel,
     deadline: Instant,
 ) -> Result<Freshness, Error> {
-    let group = partition.group();
-    if !matches!(level, ReadLevel::Linearizable | ReadLevel::Lease) {
-        group.announce_reader();
+    if let Some(fresh) = level_at_once(partition, &level) {
+        return Ok(fresh);
     }
+    let group = partition.group();
     let at = if let ReadLevel::At(at) = level { Some(at) } else { None };
     let (level, staleness) = match level {
         ReadLevel::At(at) => {
@@ -117,14 +161,10 @@ pub(crate) async fn wait_for_level(
             let staleness =
                 Box::pin(while_quorum(node, partition, group.fresh_within(bound, halfway_to(deadline)))).await;
             let staleness = staleness.map_err(|error| too_stale(partition.id, bound, &error))?;
-            metrics::histogram!(telemetry::READ_STALENESS_SECONDS).record(staleness.as_secs_f64());
-            (v1::Consistency::Bounded, Staleness::AtMost(staleness))
+            (v1::Consistency::Bounded, stated(staleness))
         }
         ReadLevel::Session(token) => {
-            let token = SessionToken::decode(token)?;
-            let seen = token.seen(partition.id).filter(|_| !planted(Bug::SessionTokenIgnored));
-            // A replica that has applied nothing has no rows yet, for example because it was added after a split.
-            let index = seen.map_or(1, |seen| seen.index.max(1));
+            let index = index_of_session(partition, token)?;
             Box::pin(group.wait_applied(index, halfway_to(deadline))).await.map_err(|_| {
                 let applied = group.applied().index;
                 let message = format!(

@@ -6,10 +6,10 @@
 //! |---|---|---|
 //! | as a unary gRPC call | `calls`, `kv` | [`Responder::answer_op`] |
 //! | as a streamed scan | `calls`, `kv` | [`Responder::scan_pages`] |
-//! | in a pipeline, alone or with others | `pipeline` | [`Responder::reply_alike`] |
+//! | in a pipeline, alone or with others | `pipeline` | [`Responder::read_at_once`], or else [`Responder::reply_together`] |
 //! | in a pipeline whose requests are for another node | `pipeline` | [`Responder::pass_on`] |
 //! | from another node that passes it on | `ForwardedRequests` | [`Responder::reply`] |
-//! | in a bundle that another node passes on | `ForwardedBundles` | [`Responder::reply_alike`] |
+//! | in a bundle that another node passes on | `ForwardedBundles` | [`Responder::reply_together`] |
 //!
 //! All of them do the same with a request:
 //!
@@ -27,6 +27,7 @@
 //! Invariant: a request that another node passed on is answered here or refused. It is never passed on again.
 
 use super::{
+    SharedCheck,
     answer_rules::AnswerRules,
     collector::BUNDLE_MAX,
     commits,
@@ -45,7 +46,7 @@ use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _, stream};
 use meridian_base::{
     error::{Error, Outcome, Reason},
-    key::NodeId,
+    key::{NodeId, PartitionId},
 };
 use meridian_client::{
     query,
@@ -66,6 +67,7 @@ use meridian_transport::{
 use prost::Message as _;
 use std::{
     collections::BTreeMap,
+    ops::Range,
     sync::{Arc, Weak},
     time::Duration,
 };
@@ -246,25 +248,50 @@ impl Responder {
         reply_of(id, received.finish(began, Span::default(), answer))
     }
 
-    /// Answers the first of several requests that are [`alike`], or a single one of any kind. Removes the
+    /// Answers the first of several [short reads](crate::is_short_read) that are [`alike`] and `began` then, as far as they need not
+    /// wait. Appends the answers to the bytes of a `PipelineReply`, and returns their number.
+    pub fn read_at_once(
+        &self,
+        requests: &[op::Request],
+        began: Instant,
+        check: Option<&SharedCheck>,
+        out: &mut Vec<u8>,
+    ) -> usize {
+        self.0.executor.read_at_once(requests, began..began + DEADLINE_MAX, check, out).unwrap_or(0)
+    }
+
+    /// Makes one leadership check for the linearizable reads of a partition that have arrived. `None`: this node refuses them.
+    pub async fn check_leadership(&self, partition: PartitionId, deadline: Instant) -> Option<SharedCheck> {
+        self.0.executor.check_leadership(partition, deadline).await
+    }
+
+    /// The latest deadline of these requests. A client that stated a shorter one stops waiting by itself.
+    #[must_use]
+    pub fn deadline_of(&self, requests: &[op::Request], began: Instant) -> Instant {
+        began + requests.iter().map(|request| self.patience(request)).max().unwrap_or_default()
+    }
+
+    /// Answers the first of several requests that are [`alike`], or a single one that names its partition. Removes the
     /// answered requests, and gives `out` one reply for each, in order. The requests that are left have answers too
-    /// large for the same message; call this again for them.
-    ///
-    /// The longest deadline of the requests counts for all of them. A client that stated a shorter one stops waiting by
-    /// itself.
-    pub async fn reply_alike(&self, requests: &mut Vec<op::Request>, began: Instant, mut out: impl FnMut(op::Reply)) {
-        if requests.len() == 1 {
-            let request = requests.pop().expect("there is one");
-            return out(self.reply(request).await);
-        }
-        let patience = requests.iter().map(|request| self.patience(request)).max().unwrap_or_default();
+    /// large for the same message; call this again for them. `time` is from their arrival to their deadline.
+    pub async fn reply_together(
+        &self,
+        requests: &mut Vec<op::Request>,
+        time: Range<Instant>,
+        check: Option<&SharedCheck>,
+        mut out: impl FnMut(op::Reply),
+    ) {
         let received: Vec<(u64, Received)> =
             requests.iter().map(|request| (request.id, Received::new(request.op.as_ref(), true))).collect();
         // One for all of them, as they are executed together.
         let span = Span::of_request(received.first().map_or("Unknown", |(_, first)| first.method));
-        let answers = span.run(self.0.executor.execute_alike(requests, began + patience)).await;
-        span.note("meridian.requests", answers.len() as i64);
-        span.end("OK");
+        let answers = span.run(self.0.executor.execute_after(check, requests, time.end)).await;
+        if let ([_], [alone]) = (received.as_slice(), answers.as_slice()) {
+            span.end(code_of(alone));
+        } else {
+            span.note("meridian.requests", answers.len() as i64);
+            span.end("OK");
+        }
         let mut counts: BTreeMap<(&str, &str), usize> = BTreeMap::new();
         for ((id, received), answer) in received.into_iter().zip(answers) {
             let answer = received.rules.check(answer);
@@ -272,7 +299,7 @@ impl Responder {
             out(reply_of(id, answer));
         }
         for ((method, code), count) in counts {
-            telemetry::observe_rpcs(method, code, began.elapsed(), count);
+            telemetry::observe_rpcs(method, code, time.start.elapsed(), count);
         }
     }
 
@@ -402,8 +429,12 @@ impl Service for ForwardedBundles {
             return tracing::error!(%from, "an unreadable bundle of requests was passed on; dropped");
         };
         env::spawn(async move {
-            let (mut items, not_traced) = (Items::default(), Span::of_node("", ""));
-            not_traced.run(responder.reply_alike(&mut requests, Instant::now(), |answer| items.push(answer))).await;
+            let mut items = Items::default();
+            let began = Instant::now();
+            let time = began..responder.deadline_of(&requests, began);
+            Span::untraced()
+                .run(responder.reply_together(&mut requests, time, None, |answer| items.push(answer)))
+                .await;
             let mut pieces = items.finish(|written| written);
             // Only large pages are pieces of their own.
             let answers = if pieces.len() == 1 { pieces.remove(0) } else { pieces.concat().into() };

@@ -4,18 +4,21 @@ use crate::world::World;
 use futures_util::future::BoxFuture;
 use meridian_base::{
     error::{Error, Hint, Outcome, Reason},
-    key::NodeId,
+    key::{NodeId, PartitionId},
 };
 use meridian_client::{
     Caller, Question, Router, Routing,
+    consistency::ReadLevel,
     router::{Awaited, Outgoing},
 };
 use meridian_env::spawn;
 use meridian_proof::gateway::{Gateway, LeaseAnswer};
 use meridian_proto::{
+    batch::Replies,
     op::{self, Answer},
-    v1,
+    plain, v1,
 };
+use meridian_service::{is_short_read, responder::Responder};
 use std::{sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -35,7 +38,7 @@ async fn execute(world: &World, n: u64, request: op::Request, deadline: Instant)
         return Err(Error::new(Reason::Unreachable, format!("node {n} is down")).outcome(Outcome::NotApplied));
     };
     let responder = life.responder;
-    let asked = life.scope.enter(|| spawn(async move { responder.reply(request).await }));
+    let asked = life.scope.enter(|| spawn(reply(responder, request)));
     match timeout_at(deadline, asked).await {
         Ok(Ok(reply)) => {
             way(world).await;
@@ -49,6 +52,30 @@ async fn execute(world: &World, n: u64, request: op::Request, deadline: Instant)
             Err(Error::new(Reason::DeadlineExceeded, format!("node {n} did not answer")).outcome(Outcome::Unknown))
         }
     }
+}
+
+/// Answers as a pipeline does: a short read at once if it can, or after a leadership check that others could share.
+async fn reply(responder: Responder, request: op::Request) -> op::Reply {
+    if !is_short_read(&request) {
+        return responder.reply(request).await;
+    }
+    let partition = PartitionId(request.route.unwrap().partition);
+    let level = ReadLevel::of(request.op.as_ref().unwrap().options());
+    let mut requests = vec![request];
+    let began = Instant::now();
+    let deadline = responder.deadline_of(&requests, began);
+    let check = match level {
+        Ok(ReadLevel::Linearizable) => responder.check_leadership(partition, deadline).await,
+        _ => None,
+    };
+    let mut message = Vec::new();
+    if responder.read_at_once(&requests, began, check.as_ref(), &mut message) == 1 {
+        let part = Replies::of_pieces(vec![message.into()]).parts().next().unwrap();
+        return plain::read_reply(part.unwrap()).unwrap();
+    }
+    let mut answered = None;
+    responder.reply_together(&mut requests, began..deadline, check.as_ref(), |reply| answered = Some(reply)).await;
+    answered.unwrap()
 }
 
 fn result_of(reply: op::Reply) -> Result<Answer, Error> {

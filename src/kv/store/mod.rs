@@ -156,7 +156,11 @@ impl Store {
         self.state.table.get(key).map_or(0, |row| (key.len() + row.value.len()) as u64)
     }
 
-    fn find(&self, key: &Bytes) -> Result<Option<RowRef<'_>>, NotOwned> {
+    /// The row of a key, without a copy.
+    ///
+    /// # Errors
+    /// When the key belongs to another partition.
+    pub fn find(&self, key: &Bytes) -> Result<Option<RowRef<'_>>, NotOwned> {
         let State { bounds, table, .. } = &self.state;
         match bounds.check(key) {
             Err(_) if bounds.holds(key) && planted(Bug::SealIgnoredAtRead) => {}

@@ -19,7 +19,7 @@
 //!
 //! Invariants:
 //! * the check uses the users in this node's map. So it needs neither the placement driver nor a quorum;
-//! * rights are looked up again for each message of a pipeline and for each page of a streamed scan;
+//! * changed rights are looked up again for each bundle of a pipeline and for each page of a streamed scan;
 //! * after a change of a user is acknowledged, no node that has it sends the user a row that was written later and that
 //!   the user may not read any more. The same holds after a token has expired. The answer to the change names the nodes
 //!   that do not have it.
@@ -196,6 +196,11 @@ impl Sender {
         matches!(self.proof, Proof::Certificate)
             || node.routing().look().users().version() == users
                 && (expires_ms == 0 || node.clock().wall_ms() < expires_ms)
+    }
+
+    /// Whether [`Self::now`] would find the same rights.
+    pub(super) fn is_up_to_date(&self, node: &Node) -> bool {
+        matches!(self.rights, Rights::Everything | Rights::Of(_)) && self.is_current(node)
     }
 
     /// The same sender with the rights that they have now.

@@ -15,6 +15,7 @@
 use super::{
     accept::Acceptor,
     newcomers::{Newcomer, Newcomers},
+    rare::Rare,
     refusals,
 };
 use futures_util::{StreamExt as _, stream};
@@ -68,7 +69,7 @@ pub(crate) fn incoming(
     accepted.map(move |(stream, guests_max)| {
         stream.set_nodelay(true)?;
         let mut killed = switch.0.subscribe();
-        let killed = Box::pin(async move {
+        let killed = Rare::new(async move {
             // An error means that the switch does not exist any more, so nothing can use it.
             if killed.wait_for(|killed| *killed).await.is_err() {
                 std::future::pending::<()>().await;
@@ -100,7 +101,7 @@ pub(crate) enum Opened {
 /// A connection that a [`KillSwitch`] can end.
 pub(crate) struct Connection<S> {
     stream: CoalescedStream<S>,
-    killed: Pin<Box<dyn Future<Output = ()> + Send>>,
+    killed: Rare<'static, ()>,
     dead: bool,
     /// Limits what is read. `None`: there is no limit.
     newcomer: Option<Arc<Newcomer>>,
@@ -220,7 +221,7 @@ impl Connection<Stream> {
 
 impl<S> Connection<S> {
     fn check(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
-        if !self.dead && self.killed.as_mut().poll(cx).is_ready() {
+        if !self.dead && Pin::new(&mut self.killed).poll(cx).is_ready() {
             self.dead = true;
         }
         if self.dead { Err(io::ErrorKind::ConnectionReset.into()) } else { Ok(()) }

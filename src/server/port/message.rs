@@ -67,6 +67,44 @@ pub(crate) fn read_all(
     })
 }
 
+/// Cuts messages out of the pieces of a body. Copies only those that have arrived in several pieces.
+#[derive(Default)]
+pub(crate) struct Cutter {
+    /// The beginning of a message from earlier pieces.
+    begun: BytesMut,
+    /// The rest of the last piece.
+    piece: Bytes,
+}
+
+impl Cutter {
+    /// Takes the next piece, after [`Self::next`] has returned `None`.
+    pub(crate) fn push(&mut self, piece: Bytes) {
+        debug_assert!(self.piece.is_empty(), "the last piece was used up");
+        self.piece = piece;
+    }
+
+    /// The next message. `None`: more bytes are needed.
+    pub(crate) fn next(&mut self, bytes_max: usize) -> Result<Option<Bytes>, Unreadable> {
+        if self.piece.is_empty() {
+            return Ok(None);
+        }
+        if !self.begun.is_empty() {
+            self.begun.extend_from_slice(&std::mem::take(&mut self.piece));
+            if end_of_message(&self.begun, bytes_max)?.is_none() {
+                return Ok(None);
+            }
+            self.piece = std::mem::take(&mut self.begun).freeze();
+        }
+        let Some(end) = end_of_message(&self.piece, bytes_max)? else {
+            self.begun.extend_from_slice(&std::mem::take(&mut self.piece));
+            return Ok(None);
+        };
+        let mut message = self.piece.split_to(end);
+        message.advance(PREFIX_BYTES);
+        Ok(Some(message))
+    }
+}
+
 /// Stops at the limit, because a short message can stand for gigabytes.
 fn decompress(gzip: &[u8], bytes_max: usize) -> Result<Bytes, Unreadable> {
     let mut message = Vec::new();
@@ -139,5 +177,21 @@ mod tests {
         assert_eq!(read(three, true).await, [Ok(vec![7; 100].into()), Ok("a".into()), Err(Unreadable::TooLarge(101))]);
         assert_eq!(read(packed(1), false).await, [Err(Unreadable::Compressed)]);
         assert_eq!(read(b"\x01\0\0\0\x01a".to_vec(), true).await, [Err(Unreadable::Compressed)]);
+    }
+
+    #[test]
+    fn the_cutter_finds_the_same_messages_in_pieces_of_any_size() {
+        let body = b"\0\0\0\0\x03one\0\0\0\0\0\0\0\0\0\x05three";
+        for size in 1..=body.len() {
+            let mut cutter = Cutter::default();
+            let mut messages = Vec::new();
+            for piece in body.chunks(size) {
+                cutter.push(piece.into());
+                messages.extend(std::iter::from_fn(|| cutter.next(5).unwrap()));
+            }
+            assert_eq!(messages, ["one", "", "three"], "{size}");
+            cutter.push(Bytes::from_static(b"\0\0\0\0\x06"));
+            assert_eq!(cutter.next(5), Err(Unreadable::TooLarge(6)));
+        }
     }
 }

@@ -7,5 +7,6 @@ pub(crate) mod listen;
 pub(crate) mod message;
 pub(crate) mod methods;
 pub(crate) mod newcomers;
+pub(crate) mod rare;
 pub(crate) mod refusals;
 pub(crate) mod response;

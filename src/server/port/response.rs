@@ -17,7 +17,12 @@ const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
 
 /// The response with one message, which has its prefix already.
 pub(crate) fn of_message(message: Bytes) -> Response<ResponseBody> {
-    let mut response = Response::new(ResponseBody::Message(message));
+    of_body(ResponseBody::Message(message))
+}
+
+/// The response with any body.
+pub(crate) fn of_body<B>(body: B) -> Response<B> {
+    let mut response = Response::new(body);
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
     response
 }

@@ -2,69 +2,64 @@
 //!
 //! A client's own pings cannot do that. On a thin link they wait behind the large request that it is sending.
 //!
-//! Invariant: an idle pipeline has no heartbeats and no timer.
+//! Invariants:
+//! * an idle pipeline has no heartbeats, and sets no timer;
+//! * the timer is set again only after it has fired, and not for each request.
 
+use crate::port::rare::Rare;
 use futures_util::FutureExt as _;
-use std::{pin::pin, sync::Arc, time::Duration};
-use tokio::{sync::Notify, time::timeout};
+use std::{
+    task::{Context, Poll, ready},
+    time::Duration,
+};
+use tokio::time::{Instant, sleep_until};
 
 /// The time without a message after which a busy pipeline sends a heartbeat.
 const HEARTBEAT_AFTER: Duration = Duration::from_millis(250);
 
-/// Decides when a pipeline sends heartbeats. Clones belong to the same pipeline.
-#[derive(Clone, Default)]
+/// Decides when a pipeline sends heartbeats.
+#[derive(Default)]
 pub(crate) struct Heartbeats {
-    /// Has a permit if bytes have arrived since the last message was sent.
-    received: Arc<Notify>,
+    /// `None` if the pipeline has not waited since its last message.
+    due_at: Option<Instant>,
+    /// Fires at `due_at` or before.
+    timer: Option<Rare<'static, ()>>,
 }
 
 impl Heartbeats {
-    /// Notes that bytes of requests have arrived.
-    pub(crate) fn note_received(&self) {
-        self.received.notify_one();
+    /// Notes that a message is sent.
+    pub(super) const fn note_message(&mut self) {
+        self.due_at = None;
     }
 
-    /// Waits for the next message of the pipeline. `None`: a heartbeat is due first, and `message` was dropped.
-    pub(super) async fn unless_due<T>(
-        &self,
-        message: impl Future<Output = T>,
-        is_executing: impl Fn() -> bool,
-    ) -> Option<T> {
-        let mut message = pin!(message);
-        if !is_executing() {
-            tokio::select! {
-                biased;
-                message = &mut message => return Some(self.sending(message)),
-                () = self.received.notified() => {}
+    /// Waits until a heartbeat is due. Only a pipeline that receives or executes requests calls this.
+    pub(super) fn poll_due(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        let due_at = *self.due_at.get_or_insert_with(|| Instant::now() + HEARTBEAT_AFTER);
+        loop {
+            ready!(self.timer.get_or_insert_with(|| Rare::new(sleep_until(due_at))).poll_unpin(cx));
+            self.timer = None;
+            if Instant::now() >= due_at {
+                return Poll::Ready(());
             }
         }
-        self.sending(timeout(HEARTBEAT_AFTER, message).await.ok())
-    }
-
-    /// Any message answers the bytes that have arrived until now.
-    fn sending<T>(&self, message: T) -> T {
-        self.received.notified().now_or_never();
-        message
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::future::{pending, ready};
+    use std::future::poll_fn;
+    use tokio::time::timeout;
 
     #[tokio::test(start_paused = true)]
-    async fn only_a_pipeline_that_receives_or_executes_has_heartbeats() {
-        let heartbeats = Heartbeats::default();
-        let beats = async |is_executing| {
-            timeout(2 * HEARTBEAT_AFTER, heartbeats.unless_due(pending::<()>(), || is_executing)).await.is_ok()
-        };
-        assert!(!beats(false).await);
-        assert!(beats(true).await);
-        heartbeats.note_received();
-        assert_eq!([beats(false).await, beats(false).await], [true, false]);
-        heartbeats.note_received();
-        assert_eq!(heartbeats.unless_due(ready(7), || false).await, Some(7));
-        assert!(!beats(false).await);
+    async fn a_heartbeat_is_due_after_a_whole_period_without_a_message() {
+        let mut heartbeats = Heartbeats::default();
+        for _ in 0..5 {
+            assert!(timeout(HEARTBEAT_AFTER * 4 / 5, poll_fn(|cx| heartbeats.poll_due(cx))).await.is_err());
+            heartbeats.note_message();
+        }
+        let began = Instant::now();
+        poll_fn(|cx| heartbeats.poll_due(cx)).await;
+        assert_eq!(began.elapsed(), HEARTBEAT_AFTER);
     }
 }

@@ -5,7 +5,7 @@
 //! The service does not use the server that tonic generates. tonic's part of a unary call (a router, layers, streams of one
 //! message in buffers of 8 KiB, four boxes) takes as much time as the read of a row.
 
-use super::{heartbeats::Heartbeats, pipeline, row_watch};
+use super::{heartbeats::Heartbeats, pipeline::Pipeline, row_watch};
 use crate::{
     Process,
     access::Sender,
@@ -16,18 +16,15 @@ use crate::{
     },
     quotas,
 };
-use axum::{extract, routing};
 use bytes::Bytes;
 use futures_util::{FutureExt as _, Stream, StreamExt as _, future};
 use http::{Response, request::Parts};
-use http_body_util::BodyExt as _;
 use hyper::{HeaderMap, body::Incoming};
 use meridian_base::{
     error::{Error, Reason},
     key::NodeId,
 };
 use meridian_proto::{
-    batch::{Replies, Requests},
     frame,
     op::{Answer, Op},
     rows, status_of, stream, v1,
@@ -36,8 +33,7 @@ use meridian_service::responder::{patience, refuse_internal};
 use prost::{DecodeError, Message as _};
 use std::{sync::Arc, time::Duration};
 use tokio::time::{Instant, timeout_at};
-use tonic::{Status, Streaming, codec::Codec as _};
-use tonic_prost::ProstCodec;
+use tonic::{Status, body::Body};
 
 /// Copying rows of up to this many bytes into one message costs less than a stream of pieces.
 const COPIED_PAGE_BYTES_MAX: usize = 16 << 10;
@@ -77,7 +73,7 @@ impl KvService {
                 let is_plain_scan = if let Op::Scan(scan) = op { !ask_for_packed(scan) } else { false };
                 match self.answer(&sender, deadline, op).await? {
                     Answer::Scan(page) if page.packed_rows.len() > COPIED_PAGE_BYTES_MAX => {
-                        stream::response_of(future::ready(Ok(self.pieces(page, !is_plain_scan))).into_stream())
+                        stream::response_of(future::ready(Ok(pieces(page, !is_plain_scan))).into_stream())
                     }
                     Answer::Scan(mut page) if is_plain_scan => {
                         let rows = std::mem::take(&mut page.packed_rows);
@@ -96,8 +92,7 @@ impl KvService {
                 let mut scan = v1::ScanRequest::decode(message).map_err(damaged)?;
                 let is_packed = ask_for_packed(&mut scan);
                 let pages = self.every_page(sender, deadline, scan)?;
-                let service = self.clone();
-                stream::response_of(pages.map(move |page| page.map(|page| service.pieces(page, is_packed))))
+                stream::response_of(pages.map(move |page| page.map(|page| pieces(page, is_packed))))
             }
             Method::WatchRows => {
                 let request = v1::WatchRowsRequest::decode(message).map_err(damaged)?;
@@ -106,6 +101,19 @@ impl KvService {
             }
         };
         Ok(self.0.lifecycle.end_when_closing(path, streamed).map(|body| ResponseBody::Stream(body, None)))
+    }
+
+    /// Answers a call of `Pipeline`.
+    pub(crate) fn pipeline(&self, sender: Sender, headers: &HeaderMap, requests: Incoming) -> Response<Body> {
+        let pass_to = headers.get(stream::PASS_TO_HEADER).map(|node| node.to_str().unwrap_or_default().parse());
+        let Ok(pass_to) = pass_to.transpose() else {
+            return status_of(&Error::field(stream::PASS_TO_HEADER, "the header is not the id of a node")).into_http();
+        };
+        let meant: Option<u64> = headers.get(stream::NODE_HEADER).and_then(|node| node.to_str().ok()?.parse().ok());
+        let is_other = |meant: &u64| self.0.running().is_ok_and(|running| running.responder.node().id().0 != *meant);
+        let pass_to = pass_to.or_else(|| meant.filter(is_other)).map(NodeId);
+        let heartbeats = headers.contains_key(stream::HEARTBEATS_HEADER).then(Heartbeats::default);
+        response::of_body(Body::new(Pipeline::new(Arc::clone(&self.0), sender, pass_to, heartbeats, requests)))
     }
 
     /// Answers an operation. `op` is empty afterwards.
@@ -132,11 +140,6 @@ impl KvService {
             Ok(running) => running.responder.node().response_budget().count(answer),
             Err(_stopped) => answer,
         }
-    }
-
-    /// The bytes of a page with packed rows, in the form that the caller has asked for.
-    fn pieces(&self, page: v1::ScanReply, is_packed: bool) -> Vec<Bytes> {
-        if is_packed { vec![self.count_bytes(page.encode_to_vec().into())] } else { rows::plain_page(page) }
     }
 
     /// All pages of a scan. The stream ends when the sender loses the right to read them.
@@ -206,37 +209,15 @@ pub(crate) fn deadline_passed() -> Error {
     Error::new(Reason::DeadlineExceeded, "the deadline passed before there was an answer")
 }
 
+/// The bytes of a page with packed rows, in the form that the caller has asked for.
+fn pieces(page: v1::ScanReply, is_packed: bool) -> Vec<Bytes> {
+    if is_packed { rows::packed_page(page) } else { rows::plain_page(page) }
+}
+
 /// Makes a scan ask for packed rows, and returns whether its caller did. Both forms of a page have the same bytes for a row,
 /// so the rows are sent as they were packed.
 const fn ask_for_packed(scan: &mut v1::ScanRequest) -> bool {
     std::mem::replace(&mut scan.packed, true)
-}
-
-/// The method `Pipeline` of [`KvService`], as a route of its own. Its answers are sent as the bytes that were written
-/// for them; tonic would copy them.
-pub(crate) fn pipelines(process: Arc<Process>) -> routing::MethodRouter {
-    routing::post(async move |request: extract::Request| {
-        let (mut head, body) = request.into_parts();
-        let pass_to = head.headers.get(stream::PASS_TO_HEADER).map(|node| node.to_str().unwrap_or_default().parse());
-        let Ok(pass_to) = pass_to.transpose() else {
-            return status_of(&Error::field(stream::PASS_TO_HEADER, "the header is not the id of a node")).into_http();
-        };
-        let heartbeats = head.headers.contains_key(stream::HEARTBEATS_HEADER).then(Heartbeats::default);
-        let noting = heartbeats.clone();
-        let body = body.map_frame(move |frame| {
-            noting.iter().for_each(Heartbeats::note_received);
-            frame
-        });
-        let decoder = ProstCodec::<Replies, Requests>::default().decoder();
-        let requests = Streaming::new_request(decoder, body, None, Some(process.message_bytes_max()));
-        let sender: Sender = head.extensions.remove().unwrap_or_default();
-        let meant: Option<u64> =
-            head.headers.get(stream::NODE_HEADER).and_then(|node| node.to_str().ok()?.parse().ok());
-        let is_other = |meant: &u64| process.running().is_ok_and(|running| running.responder.node().id().0 != *meant);
-        let pass_to = pass_to.or_else(|| meant.filter(is_other));
-        let replies = pipeline::serve(process, sender, pass_to.map(NodeId), heartbeats, requests);
-        stream::response_of(replies.map(|replies| replies.map(Replies::into_pieces)))
-    })
 }
 
 #[cfg(test)]

@@ -2,6 +2,10 @@
 
 mod bundles;
 mod heartbeats;
+mod inbox;
+mod job;
 pub(crate) mod kv;
+mod outbox;
 pub(crate) mod pipeline;
 pub(crate) mod row_watch;
+pub(crate) mod shared_waits;

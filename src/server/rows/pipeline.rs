@@ -1,234 +1,315 @@
 //! Pipelines: a client sends many requests over one stream and gets the answers in any order.
 //!
-//! A message of the stream holds many requests. Those that are [`alike`](meridian_service::executor::alike), such as reads of rows in one partition, form
-//! a bundle and are executed together. They share one task, one check that the leader still leads (reads) or one place
-//! in the partition's queue (writes), and one message for their answers. So each further request costs little more than
-//! the work on its row. A bundle that does not have to wait for anything is answered at once, without a task.
-//! Requests for single rows and short ranges that have no route share a task, too; the node's collector makes their bundles.
+//! A message of the stream holds many requests. Those that are [`alike`](meridian_service::executor::alike), such as reads of rows in one
+//! partition, form a bundle and are executed together. So each further request costs little more than the work on its row.
+//!
+//! The stream of the answers reads the requests itself, and has no task of its own:
+//!
+//! | a bundle of | is answered by |
+//! |---|---|
+//! | short reads that need not wait | a plain function, which writes the next message of the stream |
+//! | short linearizable reads, or a lone client's writes | one task for many pipelines ([`shared_waits`]) |
+//! | anything else | a [`Job`], which gets a task if it waits |
 //!
 //! Invariants:
 //! * each request gets one answer, with its own id and its own error;
 //! * each request is executed only if its sender has the right to it at that time, and answered only if they still have
 //!   it;
 //! * at most [`EXECUTING_MAX`] requests of a pipeline are executed at a time. Further requests are not read from the
-//!   connection, so the client's flow control stops it from sending more;
+//!   connection, so the client's flow control stops it from sending more. The same holds while the client reads no answers;
 //! * requests that wait for changes or locks do not count there, or many watches would block everything else. There are at most
 //!   [`WATCHES_MAX`] of them. Further ones are refused.
 //!
 //! When the node stops, requests that name their partition fail with `STOPPING`, and writes have the outcome "not
-//! applied". So the client library sends them to other nodes. The node stops reading requests when the client has sent
-//! nothing for [`QUIET`], and after [`CLOSE_MAX`] at the latest. The stream ends after the last answer.
+//! applied". So the client library sends them to other nodes. The [`Inbox`] then ends, and the stream ends after the last answer.
 
 use super::{
-    bundles::{bundles, client_spans, is_watch},
+    bundles::{ClientSpans, bundles, client_spans, is_watch},
     heartbeats::Heartbeats,
+    inbox::{Inbox, unreadable},
+    job::{Job, Way},
+    outbox::{Outbox, Place, REPLY_BYTES_MAX},
+    shared_waits::{self, Queued},
 };
-use crate::{Process, access::Sender, process::lifecycle::Stage, quotas};
+use crate::{Process, Responder, access::Sender, process::lifecycle::Stage, quotas};
 use bytes::Bytes;
-use futures_util::{FutureExt as _, Stream, StreamExt as _, stream::FuturesUnordered};
+use futures_util::FutureExt as _;
+use hyper::body::{Body, Frame, Incoming};
 use meridian_base::{
     error::{Error, Reason},
     key::NodeId,
 };
+use meridian_client::consistency::ReadLevel;
+use meridian_node::Node;
 use meridian_proto::{
     self as proto,
-    batch::{Items, Replies, Requests},
-    op::{self, Answer},
+    batch::{self, Requests},
+    frame::PREFIX_BYTES,
+    op::{self, Answer, Op},
+    stream,
 };
-use meridian_service::{
-    collector::BUNDLE_MAX, executor::is_write, forwarding::reply_of, request_counts::is_redirection,
+use meridian_service::{collector::BUNDLE_MAX, is_short_read};
+use meridian_telemetry::traces::Span;
+use std::{
+    collections::VecDeque,
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll, ready},
 };
-use prost::DecodeError;
-use std::{pin::pin, sync::Arc, time::Duration};
-use tokio::{
-    sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot},
-    time::{Instant, sleep_until},
-};
-use tonic::{Status, Streaming};
+use tokio::{task::coop, time::Instant};
+use tonic::Status;
 
 /// Most requests of one pipeline that are executed at a time.
-pub(crate) const EXECUTING_MAX: usize = 4_096;
+const EXECUTING_MAX: usize = 4_096;
 /// Most requests of one pipeline that wait for changes or locks.
 const WATCHES_MAX: usize = 65_536;
-/// Most answers in one message.
-const REPLIES_MAX: usize = 512;
-/// A message with this many bytes is sent without waiting for more answers, while its bytes are still in the CPU's
-/// cache.
-const REPLY_BYTES_MAX: usize = 64 << 10;
-/// An answer that would make a message longer than this goes into the next one. Clients would refuse the long message,
-/// and lose the connection.
-const COLLECTED_BYTES_MAX: usize = 4 << 20;
-/// When the node stops, a client that has sent nothing for this long is taken to have turned to other nodes.
-const QUIET: Duration = Duration::from_millis(50);
-/// When the node stops, it reads requests for this long at most.
-const CLOSE_MAX: Duration = Duration::from_secs(1);
+/// Room with which a message begins: enough for a small row.
+const FIRST_BYTES: usize = 512;
 
-/// The answers to a bundle, as pieces of a message.
-struct Answered {
-    replies: Vec<Bytes>,
-    /// One permit for each request. They are released when the answers are sent.
-    permits: OwnedSemaphorePermit,
-}
-
-/// The places for the requests of one pipeline.
-#[derive(Clone)]
-struct Places {
-    executing: Arc<Semaphore>,
-    watches: Arc<Semaphore>,
-}
-
-impl Places {
-    fn new() -> Self {
-        Self { executing: Arc::new(Semaphore::new(EXECUTING_MAX)), watches: Arc::new(Semaphore::new(WATCHES_MAX)) }
-    }
-
-    fn is_any_taken(&self) -> bool {
-        self.executing.available_permits() < EXECUTING_MAX || self.watches.available_permits() < WATCHES_MAX
-    }
-}
-
-/// Executes the requests of a stream, and returns the stream of the answers. With `pass_to`, that node executes them.
-pub(crate) fn serve(
+/// The body of the response to a pipeline.
+pub(crate) struct Pipeline {
     process: Arc<Process>,
-    sender: Sender,
-    pass_to: Option<NodeId>,
+    inbox: Inbox,
+    /// The bundles of the last message that have not begun.
+    backlog: VecDeque<Vec<op::Request>>,
+    client: Client,
     heartbeats: Option<Heartbeats>,
-    requests: Streaming<Requests>,
-) -> impl Stream<Item = Result<Replies, Status>> + Send {
-    // Only answers to watchers ever wait for room: each other message holds at least one of the `EXECUTING_MAX` permits.
-    let (answers, ready) = mpsc::channel(EXECUTING_MAX);
-    let scope = Arc::clone(&process.scope);
-    let (end, ended) = oneshot::channel();
-    let places = Places::new();
-    scope.enter(|| {
-        let places = places.clone();
-        meridian_env::spawn(async move {
-            if let Err(error) = read(process, sender, pass_to, places, requests, answers).await {
-                // Fails if the client has left.
-                let _ = end.send(proto::status_of(&error));
-            }
-        })
-    });
-    let outbox = Outbox { ready, next: None, heartbeats, places };
-    let answered = futures_util::stream::unfold(outbox, |mut outbox| async move {
-        let pieces = outbox.next_message().await?;
-        Some((Ok(Replies::of_pieces(pieces)), outbox))
-    });
-    // The error comes after the last answer.
-    answered.chain(ended.into_stream().filter_map(async |ended| ended.ok().map(Err)))
+    /// Frames that hyper has not taken yet.
+    frames: VecDeque<Frame<Bytes>>,
+    /// Why no more requests are read. The client learns it after the last answer.
+    end: Option<Status>,
 }
 
-/// Makes the messages of a pipeline from its answers.
-struct Outbox {
-    ready: mpsc::Receiver<Answered>,
-    next: Option<Answered>,
-    heartbeats: Option<Heartbeats>,
-    places: Places,
-}
-
-impl Outbox {
-    /// The pieces of the next message. A heartbeat has none. `None`: all requests have been answered.
-    async fn next_message(&mut self) -> Option<Vec<Bytes>> {
-        let answers = collect(&mut self.ready, &mut self.next);
-        let Some(heartbeats) = &self.heartbeats else { return answers.await };
-        heartbeats.unless_due(answers, || self.places.is_any_taken()).await.unwrap_or(Some(Vec::new()))
-    }
-}
-
-/// Waits for an answer, and takes all others that are ready with it. One that would make the message too long is left
-/// in `next`. `None`: all requests have been answered.
-async fn collect(ready: &mut mpsc::Receiver<Answered>, next: &mut Option<Answered>) -> Option<Vec<Bytes>> {
-    let bytes_in = |pieces: &[Bytes]| pieces.iter().map(Bytes::len).sum::<usize>();
-    let first = match next.take() {
-        Some(first) => first,
-        None => ready.recv().await?,
-    };
-    let Answered { replies: mut pieces, permits } = first;
-    let (mut replies, mut bytes) = (permits.num_permits(), bytes_in(&pieces));
-    while replies < REPLIES_MAX && bytes < REPLY_BYTES_MAX {
-        let Ok(more) = ready.try_recv() else { break };
-        bytes += bytes_in(&more.replies);
-        if bytes > COLLECTED_BYTES_MAX {
-            *next = Some(more);
-            break;
-        }
-        replies += more.permits.num_permits();
-        pieces.extend(more.replies);
-    }
-    Some(pieces)
-}
-
-/// Reads requests and executes them, at most [`EXECUTING_MAX`] at a time.
-///
-/// # Errors
-/// Why the server ends the stream: a message cannot be read (then nothing in it is executed), or the node stops.
-async fn read(
-    process: Arc<Process>,
-    sender: Sender,
+/// Who sends the requests, and where their answers go.
+struct Client {
+    sender: Arc<Sender>,
+    /// The node that executes the requests, if it is another one.
     pass_to: Option<NodeId>,
-    places: Places,
-    mut messages: Streaming<Requests>,
-    answers: mpsc::Sender<Answered>,
-) -> Result<(), Error> {
-    let mut closing = pin!(process.lifecycle.reached(Stage::Closing));
-    let (mut ends, mut quiet_at) = (None, Instant::now());
-    let bundle_max = if pass_to.is_some() { 1 } else { BUNDLE_MAX };
-    loop {
-        let message = tokio::select! {
-            biased;
-            message = messages.message() => message,
-            () = &mut closing, if ends.is_none() => {
-                quiet_at = Instant::now() + QUIET;
-                ends = Some(Instant::now() + CLOSE_MAX);
-                continue;
-            }
-            () = sleep_until(quiet_at), if ends.is_some() => return Err(meridian_service::stopping()),
+    spans: ClientSpans,
+    /// The answers that did not wait, after room for the prefix of their message. Empty if there are none.
+    at_once: Vec<u8>,
+    outbox: Outbox,
+    shared_writes: Option<Queued>,
+}
+
+impl Body for Pipeline {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        let frame = match self.frames.pop_front() {
+            Some(frame) => frame,
+            None => ready!(self.poll_message(cx)),
         };
-        let Ok(Some(message)) = message else { return Ok(()) };
-        if let Some(ends) = ends {
-            if Instant::now() >= ends {
-                return Err(meridian_service::stopping());
-            }
-            quiet_at = Instant::now() + QUIET;
-        }
-        let map = process.running.load().as_ref().map(|running| {
-            running.responder.node().see(message.seen());
-            running.responder.node().routing().map()
-        });
-        let sender = Arc::new(sender.now(&process));
-        let mut spans = client_spans(&message);
-        for bundle in bundles(message, bundle_max, map.as_deref(), &spans).map_err(unreadable)? {
-            if sender.is_anonymous() {
-                process.audit.count_anonymous(bundle.len());
-            }
-            if is_watch(&bundle)
-                && let Ok(permit) = Arc::clone(&places.watches).try_acquire_owned()
+        self.inbox.has_received = false;
+        self.heartbeats.iter_mut().for_each(Heartbeats::note_message);
+        Poll::Ready(Some(Ok(frame)))
+    }
+}
+
+impl Pipeline {
+    /// Executes the requests of a stream. With `pass_to`, that node executes them.
+    pub(crate) fn new(
+        process: Arc<Process>,
+        sender: Sender,
+        pass_to: Option<NodeId>,
+        heartbeats: Option<Heartbeats>,
+        requests: Incoming,
+    ) -> Self {
+        let client = Client {
+            sender: Arc::new(sender),
+            pass_to,
+            spans: ClientSpans::new(),
+            at_once: Vec::new(),
+            outbox: Outbox::default(),
+            shared_writes: None,
+        };
+        let inbox = Inbox::new(&process, requests);
+        Self { process, inbox, backlog: VecDeque::new(), client, heartbeats, frames: VecDeque::new(), end: None }
+    }
+
+    /// Returns the first frame of the next message, or the trailers. Queues the frames that follow.
+    fn poll_message(&mut self, cx: &mut Context<'_>) -> Poll<Frame<Bytes>> {
+        loop {
+            if self.end.is_none()
+                && let Poll::Ready(ended) = self.poll_requests(cx)
             {
-                let (process, sender, answers) = (Arc::clone(&process), sender.clone(), answers.clone());
-                meridian_env::spawn(answer_watch(process, sender, pass_to, bundle, permit, answers));
-                continue;
+                self.end = Some(ended.map_or_else(|error| proto::status_of(&error), |()| Status::ok("")));
             }
-            let permits = Arc::clone(&places.executing).acquire_many_owned(bundle.len() as u32).await;
-            let permits = permits.expect("the semaphore is never closed");
-            if is_watch(&bundle) {
-                let replies = replies_of([reply_of(bundle[0].id, Err(too_many_watches()))]);
-                if answers.send(Answered { replies, permits }).await.is_err() {
-                    return Ok(());
-                }
-                continue;
+            let waited = self.client.outbox.next_message(cx);
+            if let Some(pieces) = waited.as_ref().filter(|pieces| !pieces.is_empty()) {
+                self.frames = stream::frames_of(pieces).into();
             }
-            let (process, sender, answers) = (Arc::clone(&process), sender.clone(), answers.clone());
-            let span = spans.remove(&bundle[0].id).unwrap_or_default();
-            let mut work = Box::pin(span.run(answer(process, sender, pass_to, bundle, permits, answers)));
-            match work.as_mut().now_or_never() {
-                Some(Ok(())) => {}
-                Some(Err(ClientLeft)) => return Ok(()),
-                None => {
-                    meridian_env::spawn(work);
-                }
+            if let Some(frame) = self.take_at_once().or_else(|| self.frames.pop_front()) {
+                return Poll::Ready(frame);
             }
+            if waited.is_none() {
+                break;
+            }
+        }
+        let is_idle = self.client.outbox.is_idle();
+        match (&self.end, &mut self.heartbeats) {
+            (Some(status), _) if is_idle => Poll::Ready(stream::end(status)),
+            (_, Some(heartbeats)) if !is_idle || self.inbox.has_received => {
+                heartbeats.poll_due(cx).map(|()| Frame::data(Bytes::from_static(&[0; PREFIX_BYTES])))
+            }
+            _ => Poll::Pending,
         }
     }
+
+    /// Begins requests until none is left, a message is full, or all places are taken. Ready when no more will come.
+    fn poll_requests(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Error>> {
+        while self.client.at_once.len() < REPLY_BYTES_MAX {
+            // Lets other clients have their turn, also if this one always has more.
+            let turn = ready!(coop::poll_proceed(cx));
+            if let Some(bundle) = self.backlog.front() {
+                ready!(self.client.poll_may_begin(bundle, cx));
+                let bundle = self.backlog.pop_front().expect("it was just seen");
+                let is_lone = self.backlog.is_empty() && self.client.outbox.taken(Place::Executing) == 0;
+                self.process.scope.enter(|| self.client.begin(&self.process, bundle, is_lone));
+            } else {
+                let Some(message) = ready!(self.inbox.poll_next(cx))? else { return Poll::Ready(Ok(())) };
+                self.divide(Requests::of_pieces(vec![message]))?;
+            }
+            turn.made_progress();
+        }
+        Poll::Pending
+    }
+
+    /// Makes a message the backlog.
+    fn divide(&mut self, message: Requests) -> Result<(), Error> {
+        let map = self.process.running.load().as_ref().map(|running| {
+            running.responder.node().see(message.seen());
+            running.responder.node().routing().look()
+        });
+        let bundle_max = if self.client.pass_to.is_some() { 1 } else { BUNDLE_MAX };
+        self.client.spans = client_spans(&message);
+        let map = map.as_ref().map(|map| &***map);
+        self.backlog = bundles(message, bundle_max, map, &self.client.spans).map_err(unreadable)?.into();
+        Ok(())
+    }
+
+    /// The message with the answers that did not wait.
+    fn take_at_once(&mut self) -> Option<Frame<Bytes>> {
+        let mut message = std::mem::take(&mut self.client.at_once);
+        let length = message.len().checked_sub(PREFIX_BYTES).filter(|length| *length > 0)?;
+        message[1..PREFIX_BYTES].copy_from_slice(&(length as u32).to_be_bytes());
+        Some(Frame::data(match &*self.process.running.load() {
+            Some(running) => running.responder.node().response_budget().count(message.into()),
+            None => message.into(),
+        }))
+    }
+}
+
+impl Client {
+    /// Waits until there are places for a bundle, and earlier writes are queued. The outbox wakes the task for new places.
+    fn poll_may_begin(&mut self, bundle: &[op::Request], cx: &mut Context<'_>) -> Poll<()> {
+        if let Some(queued) = &mut self.shared_writes {
+            let _dropped = ready!(queued.poll_unpin(cx));
+            self.shared_writes = None;
+        }
+        let has_places = self.outbox.taken(Place::Executing) + bundle.len() <= EXECUTING_MAX;
+        if has_places || is_watch(bundle) { Poll::Ready(()) } else { Poll::Pending }
+    }
+
+    /// Checks the requests of a bundle, and answers them or begins to. `is_lone`: the client has no other requests under way.
+    fn begin(&mut self, process: &Arc<Process>, mut requests: Vec<op::Request>, is_lone: bool) {
+        let running = process.running.load();
+        let responder = running.as_ref().map(|running| &running.responder);
+        self.refuse_some(process, responder.map(|responder| &**responder.node()), &mut requests);
+        let Some(first) = requests.first() else { return };
+        if is_watch(&requests) {
+            return self.watch(process, requests);
+        }
+        let mut span = self.spans.remove(&first.id);
+        let is_read = is_short_read(first);
+        let is_small = is_read || is_lone && shared_waits::are_small_writes(&requests);
+        let is_for_here = self.pass_to.is_none() && !process.lifecycle.is(Stage::Closing);
+        if let Some(responder) = responder.filter(|_| is_small && is_for_here && span.is_none()) {
+            span = Span::by_chance();
+            if span.is_none() {
+                return if is_read {
+                    self.read(process, responder, requests)
+                } else {
+                    self.write(process, responder, requests)
+                };
+            }
+        }
+        let way = Way { pass_to: self.pass_to, check: None };
+        self.job(Place::Executing, requests).start(process, &span.unwrap_or_default(), way);
+    }
+
+    fn read(&mut self, process: &Arc<Process>, responder: &Responder, mut requests: Vec<op::Request>) {
+        if matches!(ReadLevel::of(requests[0].op.as_ref().and_then(Op::options)), Ok(ReadLevel::Linearizable)) {
+            return shared_waits::read(process, responder, self.job(Place::Executing, requests));
+        }
+        shared_waits::read_at_once(
+            responder,
+            &self.sender,
+            &mut requests,
+            Instant::now(),
+            None,
+            begun(&mut self.at_once),
+        );
+        if !requests.is_empty() {
+            self.job(Place::Executing, requests).start(process, &Span::untraced(), Way::default());
+        }
+    }
+
+    fn write(&mut self, process: &Arc<Process>, responder: &Responder, requests: Vec<op::Request>) {
+        let job = self.job(Place::Executing, requests);
+        self.shared_writes = Some(shared_waits::write(process, responder, job));
+    }
+
+    fn watch(&mut self, process: &Arc<Process>, requests: Vec<op::Request>) {
+        if self.outbox.taken(Place::Watching) == WATCHES_MAX {
+            return put_refusal(&mut self.at_once, &requests[0], &too_many_watches());
+        }
+        meridian_env::spawn(self.job(Place::Watching, requests).answer_watch(Arc::clone(process), self.pass_to));
+    }
+
+    fn job(&mut self, place: Place, requests: Vec<op::Request>) -> Job {
+        let ticket = self.outbox.ticket(place, requests.len());
+        Job { requests, sender: Arc::clone(&self.sender), began: Instant::now(), ticket }
+    }
+
+    /// Answers and removes the requests that their sender may not make now, or that exceed a quota.
+    fn refuse_some(&mut self, process: &Process, node: Option<&Node>, requests: &mut Vec<op::Request>) {
+        if !node.is_some_and(|node| self.sender.is_up_to_date(node)) {
+            self.sender = Arc::new(self.sender.now(process));
+        }
+        let sender = &self.sender;
+        if sender.is_anonymous() {
+            process.audit.count_anonymous(requests.len());
+        }
+        let node = node.filter(|node| node.quotas().has_any());
+        if sender.may_everything() && node.is_none() {
+            return;
+        }
+        let check = |request: &op::Request| {
+            process.check_rows(sender, request.op.as_ref(), request.route.is_some())?;
+            node.zip(request.op.as_ref()).map_or(Ok(()), |(node, op)| quotas::admit(node, sender, op))
+        };
+        requests.retain(|request| {
+            let Err(error) = check(request) else { return true };
+            process.count_failure(error.kind().as_str());
+            put_refusal(&mut self.at_once, request, &error);
+            false
+        });
+    }
+}
+
+/// The message, with room for its prefix.
+fn begun(message: &mut Vec<u8>) -> &mut Vec<u8> {
+    if message.is_empty() {
+        message.reserve(FIRST_BYTES);
+        message.extend_from_slice(&[0; PREFIX_BYTES]);
+    }
+    message
+}
+
+fn put_refusal(message: &mut Vec<u8>, request: &op::Request, error: &Error) {
+    batch::put_answer(begun(message), request.id, Answer::Error(error.into()), false);
 }
 
 fn too_many_watches() -> Error {
@@ -237,175 +318,4 @@ fn too_many_watches() -> Error {
          clients"
     );
     Error::new(Reason::Overloaded, message)
-}
-
-fn unreadable(error: DecodeError) -> Error {
-    Error::field("requests", format!("a message of the pipeline cannot be read: {error}"))
-}
-
-/// The client has closed its stream, so nobody reads the answers.
-struct ClientLeft;
-
-fn replies_of(replies: impl IntoIterator<Item = op::Reply>) -> Vec<Bytes> {
-    let mut items = Items::default();
-    replies.into_iter().for_each(|reply| items.push(reply));
-    items.finish(|written| written)
-}
-
-/// Answers a request that waits for changes or for a lock. There can be many, so this holds less memory than [`answer`].
-async fn answer_watch(
-    process: Arc<Process>,
-    sender: Arc<Sender>,
-    pass_to: Option<NodeId>,
-    mut requests: Vec<op::Request>,
-    permits: OwnedSemaphorePermit,
-    answers: mpsc::Sender<Answered>,
-) {
-    let mut replies = refuse_some(&process, &sender, &mut requests);
-    if let Some(request) = requests.pop() {
-        let (id, is_routed) = (request.id, request.route.is_some() && pass_to.is_none());
-        let reply = match process.admit(request.op.as_ref(), is_routed) {
-            Ok(running) => {
-                let reply = match pass_to {
-                    None => running.responder.reply_to_watch(Box::new(request)).await,
-                    Some(node) => Box::pin(running.responder.pass_on(node, request)).await,
-                };
-                let checked = process.check_still(running.responder.node(), &sender, false);
-                checked.map_or_else(|error| reply_of(id, Err(error)), |()| reply)
-            }
-            Err(error) => reply_of(id, Err(error)),
-        };
-        replies = replies_of([reply]);
-    }
-    // Fails if the client has left.
-    let _ = answers.send(Answered { replies, permits }).await;
-}
-
-/// Answers the requests of a bundle: in one message, or in several if their rows are large. There is a permit for each
-/// request. With `pass_to`, the bundle has one request, and that node answers it.
-async fn answer(
-    process: Arc<Process>,
-    sender: Arc<Sender>,
-    pass_to: Option<NodeId>,
-    mut requests: Vec<op::Request>,
-    mut permits: OwnedSemaphorePermit,
-    answers: mpsc::Sender<Answered>,
-) -> Result<(), ClientLeft> {
-    let began = Instant::now();
-    let replies = refuse_some(&process, &sender, &mut requests);
-    if !replies.is_empty() {
-        let permits =
-            permits.split(permits.num_permits() - requests.len()).expect("there is a permit for each request");
-        answers.send(Answered { replies, permits }).await.map_err(|_| ClientLeft)?;
-    }
-    if requests.len() > 1 && requests[0].route.is_none() {
-        return Box::pin(answer_each(&process, &sender, requests, permits, &answers)).await;
-    }
-    while !requests.is_empty() {
-        let (mut items, before) = (Items::default(), requests.len());
-        let first = requests.first();
-        let is_write = is_write(first.and_then(|request| request.op.as_ref()));
-        // A node that stops sends clients that know the map to other nodes. A client that needs it to reach them stays.
-        let is_routed = pass_to.is_none() && first.is_some_and(|request| request.route.is_some());
-        let replies = match process.admit(first.and_then(|request| request.op.as_ref()), is_routed) {
-            Ok(running) => {
-                let node = running.responder.node();
-                // One check for all of them: they are executed before the first reply comes.
-                let mut checked = None;
-                let mut out = |reply: op::Reply| {
-                    let checked = checked.get_or_insert_with(|| process.check_still(node, &sender, is_write));
-                    items.push(final_reply(&process, reply, checked));
-                };
-                if let Some(node) = pass_to {
-                    let request = requests.pop().expect("the bundle is not empty");
-                    out(Box::pin(running.responder.pass_on(node, request)).await);
-                } else {
-                    running.responder.reply_alike(&mut requests, began, out).await;
-                }
-                let counts = node.response_budget();
-                items.finish(|written| counts.count(written))
-            }
-            Err(error) => {
-                requests.drain(..).for_each(|request| items.push(reply_of(request.id, Err(error.clone()))));
-                items.finish(|written| written)
-            }
-        };
-        let permits = permits.split(before - requests.len()).expect("there is a permit for each request");
-        answers.send(Answered { replies, permits }).await.map_err(|_| ClientLeft)?;
-    }
-    Ok(())
-}
-
-/// Answers requests without a route in one task. The collector puts them into bundles with those of other connections. Each
-/// answer is sent when it is ready, with the others that are.
-async fn answer_each(
-    process: &Process,
-    sender: &Sender,
-    requests: Vec<op::Request>,
-    mut permits: OwnedSemaphorePermit,
-    answers: &mpsc::Sender<Answered>,
-) -> Result<(), ClientLeft> {
-    let reply_to = async |request: op::Request| {
-        let (id, is_write) = (request.id, is_write(request.op.as_ref()));
-        let running = match process.admit(request.op.as_ref(), false) {
-            Ok(running) => running,
-            Err(error) => return reply_of(id, Err(error)),
-        };
-        let reply = running.responder.reply(request).await;
-        final_reply(process, reply, &process.check_still(running.responder.node(), sender, is_write))
-    };
-    let mut pending: FuturesUnordered<_> = requests.into_iter().map(reply_to).collect();
-    while let Some(first) = pending.next().await {
-        let mut items = Items::default();
-        items.push(first);
-        while items.bytes() < REPLY_BYTES_MAX
-            && let Some(Some(reply)) = pending.next().now_or_never()
-        {
-            items.push(reply);
-        }
-        let replies = match process.running() {
-            Ok(running) => items.finish(|written| running.responder.node().response_budget().count(written)),
-            Err(_stopped) => items.finish(|written| written),
-        };
-        let permits = permits.split(permits.num_permits() - pending.len()).expect("there is a permit for each request");
-        answers.send(Answered { replies, permits }).await.map_err(|_| ClientLeft)?;
-    }
-    Ok(())
-}
-
-/// Counts a failure. Replaces any other reply if its sender has lost a right meanwhile, as `checked` says.
-#[inline]
-fn final_reply(process: &Process, reply: op::Reply, checked: &Result<(), Error>) -> op::Reply {
-    match (&reply.result, checked) {
-        (Some(Answer::Error(error)), _) if !is_redirection(Error::from(error.clone()).reason) => {
-            process.count_failure(Error::from(error.clone()).kind().as_str())
-        }
-        (Some(Answer::Error(_)), _) | (_, Ok(())) => {}
-        (_, Err(error)) => return reply_of(reply.id, Err(error.clone())),
-    }
-    reply
-}
-
-/// Removes the requests that their sender may not make, or that exceed a quota. Returns the answers to them.
-fn refuse_some(process: &Process, sender: &Sender, requests: &mut Vec<op::Request>) -> Vec<Bytes> {
-    let running = process.running.load();
-    let node = running.as_ref().map(|running| running.responder.node()).filter(|node| node.quotas().has_any());
-    if sender.may_everything() && node.is_none() {
-        return Vec::new();
-    }
-    let check = |request: &op::Request| {
-        process.check_rows(sender, request.op.as_ref(), request.route.is_some())?;
-        node.zip(request.op.as_ref()).map_or(Ok(()), |(node, op)| quotas::admit(node, sender, op))
-    };
-    let mut items = Items::default();
-    let count = requests.len();
-    requests.retain(|request| match check(request) {
-        Ok(()) => true,
-        Err(error) => {
-            process.count_failure(error.kind().as_str());
-            items.push(reply_of(request.id, Err(error)));
-            false
-        }
-    });
-    if requests.len() < count { items.finish(|written| written) } else { Vec::new() }
 }

@@ -3,6 +3,7 @@
 //! Invariant: no more bytes are copied at once than fit into one message, and than the node has memory for
 //! ([`meridian_node::ResponseBudget`]).
 
+pub(crate) mod at_once;
 pub(crate) mod locks;
 pub(crate) mod polls;
 mod queues;

@@ -113,8 +113,24 @@ impl<'a> RangeRead<'a> {
         Ok((PastPage { page, at: at.unwrap_or(0), listed: Vec::new() }, skipped))
     }
 
+    /// Whether the client wants packed rows.
+    pub(super) fn is_packed(&self) -> bool {
+        self.scan.is_some_and(|scan| scan.packed)
+    }
+
     /// Makes the answer, and counts it as load of the partition.
-    pub(super) fn answer(&self, call: &Call<'_>, packed: PackedPage, mut read: v1::ReadInfo) -> Answer {
+    pub(super) fn answer(&self, call: &Call<'_>, packed: PackedPage, read: v1::ReadInfo) -> Answer {
+        let mut answer = self.packed_answer(call, packed, read);
+        if let Answer::Scan(page) = &mut answer
+            && !self.is_packed()
+        {
+            page.rows = rows::unpack(&std::mem::take(&mut page.packed_rows)).expect("they were just packed");
+        }
+        answer
+    }
+
+    /// The same with packed rows, whatever the client wants.
+    pub(super) fn packed_answer(&self, call: &Call<'_>, packed: PackedPage, mut read: v1::ReadInfo) -> Answer {
         let PackedPage { past: PastPage { page, at, listed }, rows: packed_rows, skipped, read_at } = packed;
         let covered = Some(convert::covered_to_pb(&page.covered, page.covered_tokens));
         let looked_bytes = page.examined * ROW_LOOKED_BYTES;
@@ -127,7 +143,7 @@ impl<'a> RangeRead<'a> {
         let rows = page.count;
         read.at = at;
         read.scan = Some(v1::ScanCost { rows, rows_scanned: page.examined, bytes: page.bytes, ..Default::default() });
-        let mut reply = v1::ScanReply { reads: vec![read], covered, skipped, ..Default::default() };
+        let mut reply = v1::ScanReply { reads: vec![read], covered, skipped, packed_rows, ..Default::default() };
         for span in &listed {
             reply.listed.push(convert::covered_to_pb(span, page.covered_tokens));
         }
@@ -138,10 +154,6 @@ impl<'a> RangeRead<'a> {
                 rows,
                 read_at,
             });
-        }
-        match scan.packed {
-            true => reply.packed_rows = packed_rows,
-            false => reply.rows = rows::unpack(&packed_rows).expect("they were just packed"),
         }
         Answer::Scan(reply)
     }

@@ -82,7 +82,7 @@ impl Call<'_> {
         }
         self.count_reads(&slice.point, answers.iter().flatten().count() as u64);
         if slice.has_rows {
-            metrics::counter!(telemetry::SCAN_ROWS_RETURNED_TOTAL).increment(rows);
+            telemetry::count(telemetry::SCAN_ROWS_RETURNED_TOTAL, rows);
         }
         if answers.len() < reads.len() && !needs_turn {
             // Weak reads wait for nothing else, and would keep the thread from slice to slice.

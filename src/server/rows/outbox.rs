@@ -1,0 +1,141 @@
+//! The way back to a pipeline for the answers of requests that have waited.
+//!
+//! Invariant: a request keeps its place until the pipeline has taken its answer. So the places bound the queue of answers.
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use std::{
+    collections::VecDeque,
+    sync::Arc,
+    task::{Context, Waker},
+};
+
+/// Most answers in one message.
+const REPLIES_MAX: usize = 512;
+/// A message with this many bytes is sent without waiting for more answers, while its bytes are still in the CPU's
+/// cache.
+pub(super) const REPLY_BYTES_MAX: usize = 64 << 10;
+/// An answer that would make a message longer than this goes into the next one. Clients would refuse the long message,
+/// and lose the connection.
+const COLLECTED_BYTES_MAX: usize = 4 << 20;
+
+/// The kinds of places, which have separate limits.
+#[derive(Clone, Copy)]
+pub(super) enum Place {
+    Executing,
+    /// For a request that waits for changes or for a lock.
+    Watching,
+}
+
+/// The pipeline's end.
+#[derive(Default)]
+pub(super) struct Outbox {
+    queue: Arc<Mutex<Queue>>,
+    /// By [`Place`].
+    taken: [usize; 2],
+}
+
+#[derive(Default)]
+struct Queue {
+    ready: VecDeque<Answered>,
+    pipeline: Option<Waker>,
+    has_client_left: bool,
+}
+
+/// The answers to some requests, as pieces of a message.
+struct Answered {
+    pieces: Vec<Bytes>,
+    place: Place,
+    requests: usize,
+}
+
+/// The places of some requests, and the right to answer them.
+pub(super) struct Ticket {
+    queue: Arc<Mutex<Queue>>,
+    place: Place,
+    unanswered: usize,
+}
+
+impl Outbox {
+    pub(super) const fn taken(&self, place: Place) -> usize {
+        self.taken[place as usize]
+    }
+
+    pub(super) fn is_idle(&self) -> bool {
+        self.taken == [0; 2]
+    }
+
+    /// Takes a place for each of some requests.
+    pub(super) fn ticket(&mut self, place: Place, requests: usize) -> Ticket {
+        self.taken[place as usize] += requests;
+        Ticket { queue: Arc::clone(&self.queue), place, unanswered: requests }
+    }
+
+    /// The pieces of a message with the answers that are ready. `None`: the next answer wakes the task.
+    pub(super) fn next_message(&mut self, cx: &Context<'_>) -> Option<Vec<Bytes>> {
+        if self.is_idle() {
+            return None;
+        }
+        let mut queue = self.queue.lock();
+        let Some(Answered { mut pieces, place, mut requests }) = queue.ready.pop_front() else {
+            queue.pipeline = Some(cx.waker().clone());
+            return None;
+        };
+        self.taken[place as usize] -= requests;
+        let mut bytes = bytes_in(&pieces);
+        while requests < REPLIES_MAX && bytes < REPLY_BYTES_MAX {
+            let Some(more) = queue.ready.pop_front() else { break };
+            bytes += bytes_in(&more.pieces);
+            if bytes > COLLECTED_BYTES_MAX {
+                queue.ready.push_front(more);
+                break;
+            }
+            self.taken[more.place as usize] -= more.requests;
+            requests += more.requests;
+            pieces.extend(more.pieces);
+        }
+        Some(pieces)
+    }
+}
+
+impl Drop for Outbox {
+    fn drop(&mut self) {
+        let unread = std::mem::replace(&mut *self.queue.lock(), Queue { has_client_left: true, ..Queue::default() });
+        drop(unread);
+    }
+}
+
+impl Ticket {
+    /// Sends the answers to this many requests, unless the client has left.
+    pub(super) fn send(&mut self, pieces: Vec<Bytes>, requests: usize) {
+        self.unanswered = self.unanswered.checked_sub(requests).expect("each request gets one answer");
+        let mut queue = self.queue.lock();
+        if !queue.has_client_left {
+            queue.ready.push_back(Answered { pieces, place: self.place, requests });
+        }
+        let pipeline = queue.pipeline.take();
+        drop(queue);
+        pipeline.into_iter().for_each(Waker::wake);
+    }
+
+    pub(super) const fn unanswered(&self) -> usize {
+        self.unanswered
+    }
+
+    pub(super) fn has_client_left(&self) -> bool {
+        self.queue.lock().has_client_left
+    }
+}
+
+impl Drop for Ticket {
+    /// Frees the places of a task that was aborted, so that the pipeline can end.
+    fn drop(&mut self) {
+        if self.unanswered > 0 {
+            self.send(Vec::new(), self.unanswered);
+        }
+    }
+}
+
+fn bytes_in(pieces: &[Bytes]) -> usize {
+    pieces.iter().map(Bytes::len).sum()
+}

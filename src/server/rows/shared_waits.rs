@@ -1,0 +1,143 @@
+//! Lets the requests of many pipelines wait together: linearizable reads for one leadership check, and writes for one place in the
+//! queue of their partition. One task waits for all of them, and puts each answer into the outbox of its pipeline.
+//!
+//! Invariants:
+//! * a read that meets a lock, or needs room for a large answer, goes on in a task of its own. So it delays no other client;
+//! * a pipeline's later requests do not overtake its shared writes.
+
+use super::job::{self, Job, Way, final_reply};
+use crate::{Process, Responder, access::Sender};
+use futures_util::future::join;
+use meridian_base::key::PartitionId;
+use meridian_proto::{
+    batch::Items,
+    op::{self, Op},
+};
+use meridian_service::{
+    SharedCheck,
+    collector::{ASKED_ROW_BYTES, Collector},
+    executor::short_range_rows,
+    forwarding::{is_short, waits_alike},
+};
+use meridian_telemetry::traces::Span;
+use std::sync::Arc;
+use tokio::{sync::oneshot, time::Instant};
+
+/// A larger bundle of writes has little to gain from others.
+const SHARED_WRITES_MAX: usize = 16;
+
+/// The jobs of a node that wait for others to join them.
+#[derive(Default)]
+pub(crate) struct SharedWaits {
+    reads: Arc<Collector<PartitionId, Job, ()>>,
+    writes: Arc<Collector<PartitionId, (Job, Unqueued), ()>>,
+}
+
+/// Exists until the writes of a job are in the queue of their partition.
+type Unqueued = oneshot::Sender<()>;
+/// Ends when the pipeline may go on.
+pub(super) type Queued = oneshot::Receiver<()>;
+
+/// Answers short linearizable reads after the next leadership check of their partition.
+pub(super) fn read(process: &Arc<Process>, responder: &Responder, job: Job) {
+    let partition = partition_of(&job);
+    let deadline = responder.deadline_of(&job.requests, job.began);
+    let rows: usize =
+        job.requests.iter().map(|read| read.op.as_ref().and_then(short_range_rows).unwrap_or(1).max(1)).sum();
+    let executor = || {
+        let process = Arc::clone(process);
+        let responder = responder.clone();
+        async move |jobs: Vec<Job>, deadline| {
+            let check = responder.check_leadership(partition, deadline).await.map(Arc::new);
+            jobs.into_iter().for_each(|job| read_after(&process, &responder, job, check.as_ref()));
+        }
+    };
+    process.shared_waits.reads.hand_over(partition, job, rows * ASKED_ROW_BYTES, deadline, |_, _| true, executor);
+}
+
+fn read_after(process: &Arc<Process>, responder: &Responder, mut job: Job, check: Option<&Arc<SharedCheck>>) {
+    let mut answers = Vec::new();
+    let answered =
+        read_at_once(responder, &job.sender, &mut job.requests, job.began, check.map(|check| &**check), &mut answers);
+    if answered > 0 {
+        job.ticket.send(vec![responder.node().response_budget().count(answers.into())], answered);
+    }
+    if !job.requests.is_empty() {
+        job.start(process, &Span::untraced(), Way { pass_to: None, check: check.cloned() });
+    }
+}
+
+/// As [`Responder::read_at_once`], and removes the answered requests. Answers none if rights have changed meanwhile.
+pub(super) fn read_at_once(
+    responder: &Responder,
+    sender: &Sender,
+    requests: &mut Vec<op::Request>,
+    began: Instant,
+    check: Option<&SharedCheck>,
+    out: &mut Vec<u8>,
+) -> usize {
+    let start = out.len();
+    let answered = responder.read_at_once(requests, began, check, out);
+    if !sender.is_current(responder.node()) {
+        out.truncate(start);
+        return 0;
+    }
+    requests.drain(..answered);
+    answered
+}
+
+/// Whether these are a few writes of single rows that name their partition, and all wait for the same.
+pub(super) fn are_small_writes(requests: &[op::Request]) -> bool {
+    let is_small = |op: &Op| op.is_write() && is_short(op);
+    requests.len() <= SHARED_WRITES_MAX
+        && requests.iter().all(|write| write.op.as_ref().is_some_and(is_small) && waits_alike(&requests[0], write))
+}
+
+/// Executes small writes together with those of other pipelines.
+pub(super) fn write(process: &Arc<Process>, responder: &Responder, job: Job) -> Queued {
+    let partition = partition_of(&job);
+    let deadline = responder.deadline_of(&job.requests, job.began);
+    let bytes = job.requests.len() * ASKED_ROW_BYTES;
+    let (unqueued, queued) = oneshot::channel();
+    let alike = |(one, _): &(Job, _), (other, _): &(Job, _)| waits_alike(&one.requests[0], &other.requests[0]);
+    process.shared_waits.writes.hand_over(partition, (job, unqueued), bytes, deadline, alike, || {
+        let process = Arc::clone(process);
+        let responder = responder.clone();
+        async move |jobs: Vec<(Job, Unqueued)>, deadline| {
+            let (jobs, unqueued): (Vec<_>, Vec<_>) = jobs.into_iter().unzip();
+            let written = Span::untraced().run(write_together(&process, &responder, jobs, deadline));
+            // The first poll queues the writes.
+            join(written, async { drop(unqueued) }).await;
+        }
+    });
+    queued
+}
+
+async fn write_together(process: &Arc<Process>, responder: &Responder, mut jobs: Vec<Job>, deadline: Instant) {
+    let node = responder.node();
+    let has_locks = node
+        .partition(partition_of(&jobs[0]))
+        .and_then(|here| here.group().try_read(|machine| machine.store().has_locks()));
+    // A write that waits for a lock would delay the answers of the others.
+    if has_locks != Some(false) {
+        return jobs.into_iter().for_each(|job| job.start(process, &Span::untraced(), Way::default()));
+    }
+    let began = jobs[0].began;
+    let mut requests = Vec::with_capacity(jobs.iter().map(|job| job.requests.len()).sum());
+    jobs.iter_mut().for_each(|job| requests.append(&mut job.requests));
+    let mut jobs = jobs.iter_mut().peekable();
+    let mut out = |reply: op::Reply| {
+        let job = jobs.peek_mut().expect("each reply belongs to a job");
+        let mut items = Items::default();
+        items.push(final_reply(process, reply, &process.check_still(node, &job.sender, true)));
+        job::send(process, &mut job.ticket, items, 1);
+        jobs.next_if(|job| job.ticket.unanswered() == 0);
+    };
+    while !requests.is_empty() {
+        responder.reply_together(&mut requests, began..deadline, None, &mut out).await;
+    }
+}
+
+fn partition_of(job: &Job) -> PartitionId {
+    PartitionId(job.requests[0].route.expect("only requests with a route share a wait").partition)
+}
