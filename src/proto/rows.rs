@@ -38,6 +38,7 @@ impl<'a> Packer<'a> {
     }
 
     /// Appends a row: its version, and the other fields of a [`v1::Row`] as bytes.
+    #[inline]
     pub fn push(&mut self, (version, fields): (u64, &[u8])) {
         let version = Head::of_number(VERSION, version);
         let head = Head::new(ROW, (version.len() + fields.len()) as u64);
@@ -120,17 +121,20 @@ impl Head {
         Self { array, len: 2 }
     }
 
-    fn long(tag: u8, mut number: u64) -> Self {
-        let mut head = Self { array: [tag; HEAD_BYTES_MAX], len: 1 };
-        loop {
-            let more = number > 0x7F;
-            head.array[head.len] = (number & 0x7F) as u8 | if more { 0x80 } else { 0 };
-            head.len += 1;
-            number >>= 7;
-            if !more {
-                return head;
-            }
-        }
+    /// Has no loop, because each row of a page has a version of nine bytes.
+    #[inline]
+    fn long(tag: u8, number: u64) -> Self {
+        /// The bit of each byte that says that another follows.
+        const MORE: u128 = u128::from_le_bytes([0x80; 16]);
+        // Gives each 7 of the lowest 56 bits a byte, by halving the groups.
+        let halves = number & 0x0FFF_FFFF | (number & 0x00FF_FFFF_F000_0000) << 4;
+        let quarters = halves & 0x0000_3FFF_0000_3FFF | (halves & 0x0FFF_C000_0FFF_C000) << 2;
+        let low = quarters & 0x007F_007F_007F_007F | (quarters & 0x3F80_3F80_3F80_3F80) << 1;
+        let high = (number >> 56) & 0x7F | (number >> 63) << 8;
+        let followed = number.ilog2() as usize / 7;
+        let varint = u128::from(high) << 64 | u128::from(low) | MORE & ((1 << (8 * followed)) - 1);
+        let bytes = (varint << 8 | u128::from(tag)).to_le_bytes();
+        Self { array: *bytes.first_chunk().expect("a head has fewer than 16 bytes"), len: followed + 2 }
     }
 
     /// The head of a field with bytes. Nothing if there are none, because protobuf leaves out empty fields.
@@ -139,6 +143,7 @@ impl Head {
     }
 
     /// A whole field with a number. Nothing if it is 0.
+    #[inline]
     pub(super) fn of_number(tag: u8, number: u64) -> Self {
         if number == 0 { Self::default() } else { Self::new(tag, number) }
     }
@@ -360,5 +365,16 @@ mod tests {
         bytes.extend([0x12, 2, 1, 2]);
         let row = v1::Row { key: "a".into(), ..Default::default() };
         assert_eq!(unpack(&bytes.into()).unwrap(), [row]);
+    }
+
+    #[test]
+    fn a_head_has_the_varint_of_prost() {
+        for number in (0..64).flat_map(|bits| [1 << bits, u64::MAX >> bits, 0x9E37_79B9_7F4A_7C15 >> bits]) {
+            let mut expected = vec![VERSION];
+            prost::encoding::encode_varint(number, &mut expected);
+            let mut written = Vec::new();
+            Head::new(VERSION, number).put(&mut written);
+            assert_eq!(written, expected, "{number}");
+        }
     }
 }

@@ -108,7 +108,8 @@ impl Store {
             page.examined = page.count / COUNTED_PER_VISIT;
             return Ok(page);
         }
-        let rows = self.state.table.scan(&part.span, !spec.keys_only && !spec.count_only);
+        let wanted = if part.filter.is_none() { spec.rows_max as usize } else { usize::MAX };
+        let rows = self.state.table.scan_first(&part.span, !spec.keys_only && !spec.count_only, wanted);
         let stopped_after = if spec.reverse {
             let rows = rows.rev().skip(usize::from(planted(Bug::ReverseSkipsFirst)));
             page.fill(spec, &part, rows, &mut take)

@@ -96,7 +96,7 @@ impl Block {
 
     pub(super) fn get(&self, probe: Probe<'_>) -> Option<StoredRow<'_>> {
         let leaf = &self.leaves[self.bounds.floor(probe.key)];
-        Some(self.buffers.get(leaf.places()[leaf.find(probe, &self.buffers)?]))
+        Some(self.buffers.get(leaf.places()[leaf.find_uncached(probe, &self.buffers)?]))
     }
 
     /// The gap before the first row whose key is at least `key`, in the leaf that covers `key`.

@@ -8,7 +8,7 @@
 
 use super::buffers::{Buffers, Place};
 use super::ends::earlier;
-use super::row::{PREFETCH_LINES, StoredRow, prefetch, prefetch_line};
+use super::row::{CACHE_LINE_BYTES, PREFETCH_LINES, StoredRow, prefetch, prefetch_line};
 use crate::codec::crc;
 use meridian_base::key::Version;
 
@@ -89,6 +89,14 @@ impl Leaf {
         memchr::memchr_iter(probe.tag(), self.tags()).find(|at| buffers.key(self.index.places[*at]) == probe.key)
     }
 
+    /// As [`Self::find`], for a leaf and a row that are in no cache. It loads the places beside the tags, and the value beside the key.
+    pub(super) fn find_uncached(&self, probe: Probe<'_>, buffers: &Buffers) -> Option<usize> {
+        self.places().iter().step_by(CACHE_LINE_BYTES / size_of::<Place>()).for_each(prefetch_line);
+        let mut candidates = memchr::memchr_iter(probe.tag(), self.tags());
+        candidates.clone().for_each(|at| buffers.prefetch(self.index.places[at], PREFETCH_LINES / 2));
+        candidates.find(|at| buffers.key(self.index.places[*at]) == probe.key)
+    }
+
     /// The number of rows with smaller keys.
     pub(super) fn rank(&self, key: &[u8], buffers: &Buffers) -> usize {
         self.places().partition_point(|place| buffers.key(*place) < key)
@@ -97,6 +105,10 @@ impl Leaf {
     /// As [`Self::rank`], for rows that are in no cache. It loads the last key of each run in parallel, and then the keys of one
     /// run. So it waits for memory twice, and a binary search seven times.
     pub(super) fn seek(&self, key: &[u8], buffers: &Buffers) -> usize {
+        // Many ranges begin at a row that exists. Its tag finds it by one load instead of twenty.
+        if let Some(at) = self.find_uncached(Probe::new(key), buffers) {
+            return at;
+        }
         let (runs, rest) = self.places().as_chunks::<SEEK_RUN_ROWS>();
         runs.iter().for_each(|[.., last]| buffers.prefetch(*last, 1));
         let passed = runs.partition_point(|[.., last]| buffers.key(*last) < key);
@@ -170,12 +182,20 @@ pub(super) struct LeafRows<'a> {
     /// Cache lines to load of each row.
     lines: usize,
     has_begun: bool,
+    /// This many rows at the far end are not loaded ahead.
+    unwanted: usize,
 }
 
 impl<'a> LeafRows<'a> {
     #[inline]
     pub(super) fn new(places: &'a [Place], buffers: &'a Buffers, lines: usize) -> Self {
-        Self { places, buffers, lines, has_begun: false }
+        Self { places, buffers, lines, has_begun: false, unwanted: 0 }
+    }
+
+    /// The same for a caller that stops after this many rows.
+    #[inline]
+    pub(super) fn wanting(self, rows: usize) -> Self {
+        Self { unwanted: self.places.len().saturating_sub(rows).saturating_sub(1), ..self }
     }
 
     #[inline(never)]
@@ -192,6 +212,7 @@ impl<'a> Iterator for LeafRows<'a> {
     fn next(&mut self) -> Option<StoredRow<'a>> {
         let (place, rest) = self.places.split_first()?;
         self.places = rest;
+        let rest = &rest[..rest.len().saturating_sub(self.unwanted)];
         if !self.has_begun {
             self.begin(&rest[..rest.len().min(ROWS_AHEAD)]);
         } else if let Some(ahead) = rest.get(ROWS_AHEAD - 1) {
@@ -206,6 +227,7 @@ impl<'a> DoubleEndedIterator for LeafRows<'a> {
     fn next_back(&mut self) -> Option<StoredRow<'a>> {
         let (place, rest) = self.places.split_last()?;
         self.places = rest;
+        let rest = rest.get(self.unwanted..).unwrap_or_default();
         if !self.has_begun {
             self.begin(&rest[rest.len().saturating_sub(ROWS_AHEAD)..]);
         } else if let Some(ahead) = rest.len().checked_sub(ROWS_AHEAD) {

@@ -161,6 +161,17 @@ impl Table {
         self.rows.range(keys_of(span), with_values)
     }
 
+    /// As [`Self::scan`], for a caller that reads only about `rows` of them.
+    #[inline]
+    pub(super) fn scan_first<'a>(
+        &'a self,
+        span: &Span,
+        with_values: bool,
+        rows: usize,
+    ) -> impl DoubleEndedIterator<Item = StoredRow<'a>> + use<'a> {
+        self.rows.first_of_range(keys_of(span), with_values, rows)
+    }
+
     /// Number of rows in a span, which must not be empty. Reads only the rows at its two ends.
     pub(super) fn count(&self, span: &Span) -> u64 {
         self.rows.count(keys_of(span))

@@ -425,9 +425,20 @@ impl Tree {
         keys: Keys<'_>,
         with_values: bool,
     ) -> impl DoubleEndedIterator<Item = StoredRow<'_>> + Clone + use<'_> {
+        self.first_of_range(keys, with_values, usize::MAX)
+    }
+
+    /// The same for a caller that reads only about `rows` of them.
+    #[inline]
+    pub(super) fn first_of_range(
+        &self,
+        keys: Keys<'_>,
+        with_values: bool,
+        rows: usize,
+    ) -> impl DoubleEndedIterator<Item = StoredRow<'_>> + Clone + use<'_> {
         self.stretches(keys, Block::gap_before)
             .flat_map(move |(block, from, to)| block.rows(from, to, with_values))
-            .flatten()
+            .flat_map(move |leaf| leaf.wanting(rows))
     }
 
     /// Number of rows with these keys. Reads only a few rows at the two ends.
