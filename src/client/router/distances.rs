@@ -38,6 +38,38 @@ const AVOID_LONGEST: Duration = Duration::from_secs(8);
 /// A measurement that has not ended after this time was cancelled, and another one may begin.
 const MEASUREMENT_MAX: Duration = Duration::from_secs(60);
 
+/// A run has this part of the reads before it, so a few reads are spread evenly, too.
+const RUN_PART: u64 = 16;
+/// A longer run ends with its message.
+const RUN_READS_MAX: u64 = 256;
+
+/// The reads that go to the same one of several equally near replicas. A change for each read would divide each bundle among the
+/// replicas, and a lone caller would find each connection in none of the CPU's caches.
+#[derive(Debug, Default)]
+pub(super) struct Run {
+    turn: usize,
+    reads: u64,
+    ends_at: u64,
+    /// How many messages had been sent at the last read.
+    messages: u64,
+}
+
+impl Run {
+    /// The turn of a read, after this many `messages` were sent.
+    pub(super) fn turn(&mut self, messages: u64) -> usize {
+        if self.reads == 0 {
+            // Clients that start together must not all begin at one replica.
+            self.turn = usize::from(meridian_env::fast_random_u64() as u16);
+        } else if self.reads >= self.ends_at && messages != self.messages {
+            self.turn = self.turn.wrapping_add(1);
+            self.ends_at = self.reads + (self.reads / RUN_PART).min(RUN_READS_MAX);
+        }
+        self.reads += 1;
+        self.messages = messages;
+        self.turn
+    }
+}
+
 /// The distances of the nodes that reads have needed.
 #[derive(Debug, Default)]
 pub(super) struct Distances {
@@ -236,6 +268,20 @@ mod tests {
         chosen.sort_unstable();
         chosen.dedup();
         chosen
+    }
+
+    #[test]
+    fn runs_divide_no_message_and_spread_few_reads_as_well_as_many() {
+        for (messages, reads) in [(30, 1), (10_000, 1), (300, 100)] {
+            let mut run = Run::default();
+            let mut served = [0_u64; 3];
+            for message in 0..messages {
+                let turn = run.turn(message);
+                assert!((1..reads).all(|_| run.turn(message) == turn));
+                served[turn % 3] += 1;
+            }
+            assert!(served.iter().all(|count| count.abs_diff(messages / 3) <= messages / 20), "{served:?}");
+        }
     }
 
     #[test]

@@ -2,7 +2,7 @@
 
 use super::{
     caller::{Caller, Outgoing},
-    distances::Distances,
+    distances::{Distances, Run},
     mismatched,
     suspects::Suspects,
 };
@@ -20,7 +20,7 @@ use meridian_proto::{
 use parking_lot::Mutex;
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::atomic::{AtomicU64, AtomicUsize, Ordering},
+    sync::atomic::{AtomicUsize, Ordering},
     time::Duration,
 };
 use tokio::{
@@ -40,8 +40,7 @@ pub(super) struct Replicas<C> {
     hot: Mutex<BTreeMap<PartitionId, Instant>>,
     /// Goes up with every choice between equal nodes, to spread the requests over them.
     turn: AtomicUsize,
-    /// [`Caller::messages_sent`] at the last choice for a weak read.
-    messages_at_turn: AtomicU64,
+    run: Mutex<Run>,
     /// Whether the router was dropped.
     is_closed: watch::Sender<bool>,
 }
@@ -61,7 +60,7 @@ impl<C: Caller> Replicas<C> {
             distances: Distances::default(),
             hot: Mutex::default(),
             turn: AtomicUsize::new(0),
-            messages_at_turn: AtomicU64::new(0),
+            run: Mutex::default(),
             is_closed: watch::Sender::new(false),
         }
     }
@@ -147,7 +146,7 @@ impl<C: Caller> Replicas<C> {
         let open = members.filter(|node| !asked.contains(node) && !is_suspected(*node));
         // Without pings, only a request makes the connection whose round trip can then be measured.
         let tries_unknown = serve == Serve::NearestFirst && !self.caller.needs_pings();
-        self.distances.nearest(open, serve, tries_unknown, || self.turn_of_message())
+        self.distances.nearest(open, serve, tries_unknown, || self.turn_of_read())
     }
 
     /// The member at which a linearizable read is answered soonest; `None` if no leader is known.
@@ -278,13 +277,10 @@ impl<C: Caller> Replicas<C> {
         }
     }
 
-    /// The same turn for all reads until a message leaves. Otherwise three replicas would each get a third of every bundle.
-    fn turn_of_message(&self) -> usize {
+    fn turn_of_read(&self) -> usize {
         match self.caller.messages_sent() {
-            Some(sent) if self.messages_at_turn.swap(sent, Ordering::Relaxed) == sent => {
-                self.turn.load(Ordering::Relaxed).wrapping_sub(1)
-            }
-            _ => self.next_turn(),
+            Some(messages) => self.run.lock().turn(messages),
+            None => self.next_turn(),
         }
     }
 
