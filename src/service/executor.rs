@@ -21,6 +21,7 @@ use super::{
     read_stats::ReadStats,
     reads::at_once::SharedCheck,
     request_counts::{Counts, RequestCounts},
+    responder::Terms,
     writes::transactions::is_short_verify,
 };
 use bytes::Bytes;
@@ -109,19 +110,19 @@ impl Executor {
         requests: &mut Vec<op::Request>,
         deadline: Instant,
     ) -> impl Future<Output = Vec<Result<Answer, Error>>> {
-        self.execute_after(None, requests, deadline)
+        self.execute_on(Terms::default(), requests, deadline)
     }
 
-    /// The same. With a `check`, reads need no leadership check of their own.
-    pub(crate) async fn execute_after(
+    /// The same for the requests of a pipeline.
+    pub(crate) async fn execute_on(
         &self,
-        check: Option<&SharedCheck>,
+        terms: Terms<'_>,
         requests: &mut Vec<op::Request>,
         deadline: Instant,
     ) -> Vec<Result<Answer, Error>> {
         let is_write = is_write(requests.first().and_then(|request| request.op.as_ref()));
         let map = self.node.routing().map();
-        let mut answers = match self.call(&map, requests.first(), Instant::now()..deadline, check) {
+        let mut answers = match self.call(&map, requests.first(), Instant::now()..deadline, terms) {
             Ok(Some(call)) => {
                 call.partition.group().until_free().await;
                 let mut answers = call.answer(requests).await;
@@ -150,7 +151,7 @@ impl Executor {
     /// Waits for changes in the partition that the request names.
     pub(crate) async fn watch(&self, request: Box<op::Request>, deadline: Instant) -> Result<Answer, Error> {
         let call = self
-            .call(&self.node.routing().map(), Some(&request), Instant::now()..deadline, None)?
+            .call(&self.node.routing().map(), Some(&request), Instant::now()..deadline, Terms::default())?
             .ok_or_else(op::unknown)?;
         let tokens = convert::tokens_of(request.route.and_then(|route| route.tokens));
         let Some(Op::Watch(watch)) = request.op else { return Err(op::unknown()) };
@@ -165,7 +166,7 @@ impl Executor {
         map: &Map,
         request: Option<&op::Request>,
         time: Range<Instant>,
-        check: Option<&'a SharedCheck>,
+        Terms { check, budget }: Terms<'a>,
     ) -> Result<Option<Call<'a>>, Error> {
         let op = request.and_then(|request| request.op.as_ref()).ok_or_else(op::unknown)?;
         let deadline = time.end;
@@ -194,11 +195,10 @@ impl Executor {
             return Err(self.not_here(id));
         }
         let rules = Rules::new(keyspace, &self.limits);
-        let (node, answers, pages) = (&*self.node, self.node.response_budget(), &*self.pages);
         Ok(Some(Call {
-            node,
-            answers,
-            pages,
+            node: &self.node,
+            answers: budget.unwrap_or_else(|| self.node.response_budget()),
+            pages: &self.pages,
             carrier: &self.carrier,
             leases: &self.leases,
             checked: check.and_then(|check| check.result_for(&partition)),

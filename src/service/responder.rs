@@ -53,7 +53,7 @@ use meridian_client::{
     router::{Caller as _, Outgoing, Router, RowWatch},
 };
 use meridian_env as env;
-use meridian_node::{Node, config::Limits};
+use meridian_node::{Node, ResponseBudget, config::Limits};
 use meridian_proto::{
     batch::{Items, Requests},
     op::{self, Answer, Op, Rows},
@@ -79,6 +79,15 @@ const DEADLINE_MAX: Duration = Duration::from_secs(3_600);
 /// How long a request may take: as long as its client asks for, or else the default of the node.
 pub fn patience(asked: Option<Duration>, default: Duration) -> Duration {
     asked.unwrap_or(default).min(DEADLINE_MAX)
+}
+
+/// What requests bring along from their pipeline.
+#[derive(Clone, Copy, Default, Debug)]
+pub struct Terms<'a> {
+    /// With it, linearizable reads need no leadership check of their own.
+    pub check: Option<&'a SharedCheck>,
+    /// The memory for their answers, if that is only a share of the node's.
+    pub budget: Option<&'a Arc<ResponseBudget>>,
 }
 
 /// Answers the requests of the API on behalf of one node. Cheap to clone.
@@ -278,14 +287,14 @@ impl Responder {
         &self,
         requests: &mut Vec<op::Request>,
         time: Range<Instant>,
-        check: Option<&SharedCheck>,
+        terms: Terms<'_>,
         mut out: impl FnMut(op::Reply),
     ) {
         let received: Vec<(u64, Received)> =
             requests.iter().map(|request| (request.id, Received::new(request.op.as_ref(), true))).collect();
         // One for all of them, as they are executed together.
         let span = Span::of_request(received.first().map_or("Unknown", |(_, first)| first.method));
-        let answers = span.run(self.0.executor.execute_after(check, requests, time.end)).await;
+        let answers = span.run(self.0.executor.execute_on(terms, requests, time.end)).await;
         if let ([_], [alone]) = (received.as_slice(), answers.as_slice()) {
             span.end(code_of(alone));
         } else {
@@ -433,7 +442,7 @@ impl Service for ForwardedBundles {
             let began = Instant::now();
             let time = began..responder.deadline_of(&requests, began);
             Span::untraced()
-                .run(responder.reply_together(&mut requests, time, None, |answer| items.push(answer)))
+                .run(responder.reply_together(&mut requests, time, Terms::default(), |answer| items.push(answer)))
                 .await;
             let mut pieces = items.finish(|written| written);
             // Only large pages are pieces of their own.

@@ -29,6 +29,8 @@ const BUFFER_BYTES_MAX: usize = 32 << 10;
 const SLICES_MAX: usize = 16;
 /// After this many buffers with only one write, the client counts as one with lone requests.
 const LONE_WRITES_MIN: u8 = 8;
+/// Copying this many bytes costs less than the longer way of `writev` through the kernel.
+const JOINED_BYTES_MAX: usize = 1 << 10;
 
 /// A stream of bytes in both directions that buffers short writes.
 #[derive(Debug)]
@@ -111,6 +113,21 @@ impl<S: AsyncWrite + Unpin> CoalescedStream<S> {
         Poll::Ready(Ok(()))
     }
 
+    /// Writes pieces with `length` bytes, past the empty buffer.
+    fn poll_write_now(
+        &mut self,
+        cx: &mut Context<'_>,
+        pieces: &[IoSlice<'_>],
+        length: usize,
+    ) -> Poll<io::Result<usize>> {
+        if length > JOINED_BYTES_MAX {
+            return Pin::new(&mut self.stream).poll_write_vectored(cx, pieces);
+        }
+        let mut joined = [0; JOINED_BYTES_MAX];
+        let length = io::Write::write_vectored(&mut joined.as_mut_slice(), pieces)?;
+        Pin::new(&mut self.stream).poll_write(cx, &joined[..length])
+    }
+
     fn remove_sent(&mut self, count: usize) {
         if count == self.buffer.len() {
             // Unlike `advance`, this makes the whole capacity available again.
@@ -149,7 +166,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for CoalescedStream<S> {
         let is_answer = std::mem::take(&mut this.has_read) && is_first;
         if is_answer && this.lone_writes == LONE_WRITES_MIN {
             // HTTP/2 flushes after it.
-            return Pin::new(&mut this.stream).poll_write_vectored(cx, pieces);
+            return this.poll_write_now(cx, pieces, length);
         }
         this.lone_writes = if is_answer { this.lone_writes + 1 } else { 0 };
         if this.buffer.len() + length <= BUFFER_BYTES_MAX {

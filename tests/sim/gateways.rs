@@ -18,7 +18,10 @@ use meridian_proto::{
     op::{self, Answer},
     plain, v1,
 };
-use meridian_service::{is_short_read, responder::Responder};
+use meridian_service::{
+    is_short_read,
+    responder::{Responder, Terms},
+};
 use std::{sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -74,7 +77,11 @@ async fn reply(responder: Responder, request: op::Request) -> op::Reply {
         return plain::read_reply(part.unwrap()).unwrap();
     }
     let mut answered = None;
-    responder.reply_together(&mut requests, began..deadline, check.as_ref(), |reply| answered = Some(reply)).await;
+    responder
+        .reply_together(&mut requests, began..deadline, Terms { check: check.as_ref(), budget: None }, |reply| {
+            answered = Some(reply)
+        })
+        .await;
     answered.unwrap()
 }
 

@@ -30,6 +30,8 @@ pub const SMALL_RESPONSE_BYTES: u64 = 16 << 10;
 const COUNTED_BYTES_MIN: usize = 1 << 10;
 /// A client whose request was refused should try again after this time.
 const RETRY_MS: u32 = 500;
+/// One client can take this part of the budget.
+const SHARE_PART: u64 = 4;
 
 /// The bytes of the answers that clients have not read yet.
 #[derive(Debug)]
@@ -38,6 +40,8 @@ pub struct ResponseBudget {
     used: AtomicU64,
     /// Notified when the bytes fall below the limit.
     freed: Notify,
+    /// The budget of the node, if this is a share of it.
+    whole: Option<Arc<Self>>,
 }
 
 /// A number of bytes that count until this is dropped.
@@ -50,14 +54,15 @@ pub struct HeldBytes {
 impl HeldBytes {
     /// Changes the number.
     pub fn set(&mut self, bytes: u64) {
-        let budget = &self.budget;
         let held = std::mem::replace(&mut self.bytes, bytes);
-        if bytes > held {
-            budget.used.fetch_add(bytes - held, Ordering::Relaxed);
-        } else if bytes < held {
-            let before = budget.used.fetch_sub(held - bytes, Ordering::Relaxed);
-            if before >= budget.bytes_max && before - (held - bytes) < budget.bytes_max {
-                budget.freed.notify_waiters();
+        for budget in self.budget.with_whole() {
+            if bytes > held {
+                budget.used.fetch_add(bytes - held, Ordering::Relaxed);
+            } else if bytes < held {
+                let before = budget.used.fetch_sub(held - bytes, Ordering::Relaxed);
+                if before >= budget.bytes_max && before - (held - bytes) < budget.bytes_max {
+                    budget.freed.notify_waiters();
+                }
             }
         }
     }
@@ -85,7 +90,23 @@ impl ResponseBudget {
     /// A budget of `bytes_max` bytes.
     #[must_use]
     pub fn new(bytes_max: u64) -> Arc<Self> {
-        Arc::new(Self { bytes_max, used: AtomicU64::new(0), freed: Notify::new() })
+        Arc::new(Self { bytes_max, used: AtomicU64::new(0), freed: Notify::new(), whole: None })
+    }
+
+    /// The share of one client. Its bytes count for the whole budget, too.
+    #[must_use]
+    pub fn share(self: &Arc<Self>) -> Arc<Self> {
+        let bytes_max = self.bytes_max.div_ceil(SHARE_PART);
+        Arc::new(Self { bytes_max, used: AtomicU64::new(0), freed: Notify::new(), whole: Some(Arc::clone(self)) })
+    }
+
+    fn with_whole(&self) -> impl Iterator<Item = &Self> {
+        std::iter::once(self).chain(self.whole.as_deref())
+    }
+
+    /// The share or the whole budget, if it is used up.
+    fn exhausted(&self) -> Option<&Self> {
+        self.with_whole().find(|budget| budget.used.load(Ordering::Relaxed) >= budget.bytes_max)
     }
 
     /// Returns the same bytes, which count until their last slice is dropped.
@@ -114,8 +135,7 @@ impl ResponseBudget {
     /// Whether the bytes are below the limit.
     #[must_use]
     pub fn has_room(&self) -> bool {
-        let (used, limit) = self.used();
-        used < limit
+        self.exhausted().is_none()
     }
 
     /// Waits until there is room, for at most half of the time until `deadline`.
@@ -129,16 +149,15 @@ impl ResponseBudget {
     async fn wait(&self, deadline: Instant) -> Result<(), Error> {
         let now = Instant::now();
         let until = now + deadline.saturating_duration_since(now) / 2;
-        loop {
-            let mut freed = std::pin::pin!(self.freed.notified());
+        while let Some(exhausted) = self.exhausted() {
+            let mut freed = std::pin::pin!(exhausted.freed.notified());
             freed.as_mut().enable();
-            if self.has_room() {
-                return Ok(());
-            }
-            if timeout_at(until, freed).await.is_err() {
-                return Err(self.overloaded());
+            let (used, limit) = exhausted.used();
+            if used >= limit && timeout_at(until, freed).await.is_err() {
+                return Err(exhausted.overloaded());
             }
         }
+        Ok(())
     }
 
     /// The error for a request that found no room.

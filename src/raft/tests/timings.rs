@@ -49,6 +49,22 @@ async fn a_leader_trusts_no_longer_lease_than_its_followers_promise() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_transfer_ends_the_lease_before_the_leader_hears_of_its_successor() {
+    let world = group(with_lease(4_500), with_lease(4_500)).await;
+    world.agree(world.write("x", 1).await).await;
+    world.groups[&1].read_index(LeadershipCheck::Lease, within(100)).await.unwrap();
+    for follower in [2, 3] {
+        world.network.block(NodeId(follower), NodeId(1));
+    }
+    assert!(world.groups[&1].is_fresh_by_lease());
+    let promised = tokio::time::Instant::now();
+    world.groups[&1].transfer(replica(2).id).await.unwrap();
+    until_replaced(&world).await;
+    assert!(promised.elapsed() < SECOND && world.groups[&1].is_leader());
+    assert!(!world.groups[&1].is_fresh_by_lease() && !reads_by_lease(&world).await, "two replicas serve reads");
+}
+
+#[tokio::test(start_paused = true)]
 async fn followers_that_restart_with_a_shorter_lease_keep_their_longer_promise() {
     let mut world = group(with_lease(9_000), with_lease(9_000)).await;
     isolate_after_promises(&world).await;

@@ -16,6 +16,10 @@ use meridian_telemetry::traces::{self, Span};
 use prost::{DecodeError, Message as _};
 use std::collections::BTreeMap;
 
+/// A bundle for one partition takes no further scan once its scans ask for this many rows. Its answers then leave while they are in
+/// the CPU's cache, and the client reads them while the node packs the next ones.
+pub(super) const ROUTED_BUNDLE_ROWS: usize = 256;
+
 /// A request is compared with this many bundles, the latest first, before it begins a new one.
 const BUNDLES_LOOKED_AT_MAX: usize = 128;
 
@@ -73,8 +77,9 @@ pub(super) fn bundles(
             alike(first, &request) || is_short_and_unrouted(first) && is_short_and_unrouted(&request)
         };
         let rows = request.op.as_ref().and_then(short_range_rows).unwrap_or(0);
+        let rows_max = if partition.is_some() { ROUTED_BUNDLE_ROWS } else { BUNDLE_ROWS };
         let open = bundles.iter_mut().zip(&mut loads).rev().take(BUNDLES_LOOKED_AT_MAX);
-        let mut open = open.filter(|(_, (of_bundle, asked))| *of_bundle == partition && *asked < BUNDLE_ROWS);
+        let mut open = open.filter(|(_, (of_bundle, asked))| *of_bundle == partition && *asked < rows_max);
         match open.find(|(bundle, _)| bundle.len() < bundle_max && fits(&bundle[0])) {
             Some((bundle, (_, asked))) => {
                 bundle.push(request);
@@ -84,7 +89,7 @@ pub(super) fn bundles(
                 // Allocates once if all requests are alike and equally long. `bytes` is not 0 then, because a request
                 // that can be bundled has an operation. With many bundles, each gets less.
                 let room = if fits(&request) { (all_bytes / bytes).min(bundle_max) / (1 + bundles.len()) } else { 1 };
-                let mut bundle = Vec::with_capacity(room);
+                let mut bundle = Vec::with_capacity(room.min(rows_max.div_ceil(rows.max(1))));
                 bundle.push(request);
                 bundles.push(bundle);
                 loads.push((partition, rows));
@@ -168,7 +173,7 @@ mod tests {
     #[test]
     fn short_scans_share_bundles_up_to_a_number_of_rows_and_counts_have_their_own() {
         let scan = |limit| Op::Scan(v1::ScanRequest { limit: Some(limit), ..Default::default() });
-        let ops = [vec![scan(256); 6], vec![Op::Count(Default::default()); 3], vec![scan(257); 2]].concat();
+        let ops = [vec![scan(64); 6], vec![Op::Count(Default::default()); 3], vec![scan(257); 2]].concat();
         let requests: Vec<_> = (1..).zip(ops).map(|(id, op)| request(id, 1, op)).collect();
         let message = Requests::of_pieces(Batch::of(&requests).into_pieces());
         let bundles = bundles(message, BUNDLE_MAX, None, &ClientSpans::new()).unwrap();

@@ -8,7 +8,9 @@ use meridian_proto::{
     batch::Items,
     op::{self, Answer, Op},
 };
-use meridian_service::{SharedCheck, executor::is_write, forwarding::reply_of, request_counts::is_redirection};
+use meridian_service::{
+    SharedCheck, executor::is_write, forwarding::reply_of, request_counts::is_redirection, responder::Terms,
+};
 use meridian_telemetry::traces::Span;
 use std::sync::Arc;
 use tokio::time::Instant;
@@ -80,7 +82,8 @@ impl Job {
                         items.push(final_reply(&process, reply, checked));
                     };
                     let time = self.began..responder.deadline_of(&self.requests, self.began);
-                    responder.reply_together(&mut self.requests, time, check.as_deref(), out).await;
+                    let terms = Terms { check: check.as_deref(), budget: Some(self.ticket.budget(responder.node())) };
+                    responder.reply_together(&mut self.requests, time, terms, out).await;
                 }
                 Err(error) => {
                     self.requests.drain(..).for_each(|request| items.push(reply_of(request.id, Err(error.clone()))))
@@ -149,7 +152,7 @@ impl Job {
 /// Sends the answers to this many requests. Their bytes count as memory in use until they have left.
 pub(super) fn send(process: &Process, ticket: &mut Ticket, items: Items, requests: usize) {
     let pieces = match &*process.running.load() {
-        Some(running) => items.finish(|written| running.responder.node().response_budget().count(written)),
+        Some(running) => items.finish(|written| ticket.budget(running.responder.node()).count(written)),
         None => items.finish(|written| written),
     };
     ticket.send(pieces, requests);

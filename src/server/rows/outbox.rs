@@ -3,10 +3,11 @@
 //! Invariant: a request keeps its place until the pipeline has taken its answer. So the places bound the queue of answers.
 
 use bytes::Bytes;
+use meridian_node::{Node, ResponseBudget};
 use parking_lot::Mutex;
 use std::{
     collections::VecDeque,
-    sync::Arc,
+    sync::{Arc, OnceLock},
     task::{Context, Waker},
 };
 
@@ -30,9 +31,15 @@ pub(super) enum Place {
 /// The pipeline's end.
 #[derive(Default)]
 pub(super) struct Outbox {
-    queue: Arc<Mutex<Queue>>,
+    shared: Arc<Shared>,
     /// By [`Place`].
     taken: [usize; 2],
+}
+
+#[derive(Default)]
+struct Shared {
+    queue: Mutex<Queue>,
+    budget: OnceLock<Arc<ResponseBudget>>,
 }
 
 #[derive(Default)]
@@ -51,7 +58,7 @@ struct Answered {
 
 /// The places of some requests, and the right to answer them.
 pub(super) struct Ticket {
-    queue: Arc<Mutex<Queue>>,
+    shared: Arc<Shared>,
     place: Place,
     unanswered: usize,
 }
@@ -68,7 +75,7 @@ impl Outbox {
     /// Takes a place for each of some requests.
     pub(super) fn ticket(&mut self, place: Place, requests: usize) -> Ticket {
         self.taken[place as usize] += requests;
-        Ticket { queue: Arc::clone(&self.queue), place, unanswered: requests }
+        Ticket { shared: Arc::clone(&self.shared), place, unanswered: requests }
     }
 
     /// The pieces of a message with the answers that are ready. `None`: the next answer wakes the task.
@@ -76,7 +83,7 @@ impl Outbox {
         if self.is_idle() {
             return None;
         }
-        let mut queue = self.queue.lock();
+        let mut queue = self.shared.queue.lock();
         let Some(Answered { mut pieces, place, mut requests }) = queue.ready.pop_front() else {
             queue.pipeline = Some(cx.waker().clone());
             return None;
@@ -100,7 +107,8 @@ impl Outbox {
 
 impl Drop for Outbox {
     fn drop(&mut self) {
-        let unread = std::mem::replace(&mut *self.queue.lock(), Queue { has_client_left: true, ..Queue::default() });
+        let unread =
+            std::mem::replace(&mut *self.shared.queue.lock(), Queue { has_client_left: true, ..Queue::default() });
         drop(unread);
     }
 }
@@ -109,7 +117,7 @@ impl Ticket {
     /// Sends the answers to this many requests, unless the client has left.
     pub(super) fn send(&mut self, pieces: Vec<Bytes>, requests: usize) {
         self.unanswered = self.unanswered.checked_sub(requests).expect("each request gets one answer");
-        let mut queue = self.queue.lock();
+        let mut queue = self.shared.queue.lock();
         if !queue.has_client_left {
             queue.ready.push_back(Answered { pieces, place: self.place, requests });
         }
@@ -118,12 +126,17 @@ impl Ticket {
         pipeline.into_iter().for_each(Waker::wake);
     }
 
+    /// The pipeline's share of the memory for answers.
+    pub(super) fn budget(&self, node: &Node) -> &Arc<ResponseBudget> {
+        self.shared.budget.get_or_init(|| node.response_budget().share())
+    }
+
     pub(super) const fn unanswered(&self) -> usize {
         self.unanswered
     }
 
     pub(super) fn has_client_left(&self) -> bool {
-        self.queue.lock().has_client_left
+        self.shared.queue.lock().has_client_left
     }
 }
 

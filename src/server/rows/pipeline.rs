@@ -17,6 +17,8 @@
 //!   it;
 //! * at most [`EXECUTING_MAX`] requests of a pipeline are executed at a time. Further requests are not read from the
 //!   connection, so the client's flow control stops it from sending more. The same holds while the client reads no answers;
+//! * large answers to requests with a route take only a share of the memory for answers, so a client that does not read them
+//!   leaves room for others;
 //! * requests that wait for changes or locks do not count there, or many watches would block everything else. There are at most
 //!   [`WATCHES_MAX`] of them. Further ones are refused.
 //!
@@ -78,6 +80,8 @@ pub(crate) struct Pipeline {
     frames: VecDeque<Frame<Bytes>>,
     /// Why no more requests are read. The client learns it after the last answer.
     end: Option<Status>,
+    /// Whether the last frame is worth a system call of its own.
+    was_long: bool,
 }
 
 /// Who sends the requests, and where their answers go.
@@ -99,8 +103,14 @@ impl Body for Pipeline {
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let frame = match self.frames.pop_front() {
             Some(frame) => frame,
+            None if std::mem::take(&mut self.was_long) => {
+                // Lets the connection send it. hyper would first take several more.
+                cx.waker().wake_by_ref();
+                return Poll::Pending;
+            }
             None => ready!(self.poll_message(cx)),
         };
+        self.was_long = frame.data_ref().is_some_and(|data| data.len() >= REPLY_BYTES_MAX);
         self.inbox.has_received = false;
         self.heartbeats.iter_mut().for_each(Heartbeats::note_message);
         Poll::Ready(Some(Ok(frame)))
@@ -125,7 +135,16 @@ impl Pipeline {
             shared_writes: None,
         };
         let inbox = Inbox::new(&process, requests);
-        Self { process, inbox, backlog: VecDeque::new(), client, heartbeats, frames: VecDeque::new(), end: None }
+        Self {
+            process,
+            inbox,
+            backlog: VecDeque::new(),
+            client,
+            heartbeats,
+            frames: VecDeque::new(),
+            end: None,
+            was_long: false,
+        }
     }
 
     /// Returns the first frame of the next message, or the trailers. Queues the frames that follow.

@@ -5,19 +5,24 @@
 //! * a read that meets a lock, or needs room for a large answer, goes on in a task of its own. So it delays no other client;
 //! * a pipeline's later requests do not overtake its shared writes.
 
-use super::job::{self, Job, Way, final_reply};
+use super::{
+    bundles::ROUTED_BUNDLE_ROWS,
+    job::{self, Job, Way, final_reply},
+};
 use crate::{Process, Responder, access::Sender};
 use futures_util::future::join;
 use meridian_base::key::PartitionId;
+use meridian_kv::PREFETCH_ROWS_MAX;
 use meridian_proto::{
     batch::Items,
     op::{self, Op},
 };
 use meridian_service::{
     SharedCheck,
-    collector::{ASKED_ROW_BYTES, Collector},
+    collector::{ASKED_ROW_BYTES, BUNDLE_ROWS, Collector},
     executor::short_range_rows,
     forwarding::{is_short, waits_alike},
+    responder::Terms,
 };
 use meridian_telemetry::traces::Span;
 use std::sync::Arc;
@@ -25,6 +30,8 @@ use tokio::{sync::oneshot, time::Instant};
 
 /// A larger bundle of writes has little to gain from others.
 const SHARED_WRITES_MAX: usize = 16;
+/// What a row counts for in the collector, so that jobs share a task up to the rows of one bundle.
+const ROW_BYTES: usize = ASKED_ROW_BYTES * BUNDLE_ROWS / ROUTED_BUNDLE_ROWS;
 
 /// The jobs of a node that wait for others to join them.
 #[derive(Default)]
@@ -49,18 +56,34 @@ pub(super) fn read(process: &Arc<Process>, responder: &Responder, job: Job) {
         let responder = responder.clone();
         async move |jobs: Vec<Job>, deadline| {
             let check = responder.check_leadership(partition, deadline).await.map(Arc::new);
-            jobs.into_iter().for_each(|job| read_after(&process, &responder, job, check.as_ref()));
+            let mut jobs = jobs.into_iter();
+            while jobs.len() > 0 {
+                check.iter().for_each(|check| check.prefetch(jobs.as_slice().iter().map(|job| &job.requests[0])));
+                jobs.by_ref()
+                    .take(PREFETCH_ROWS_MAX)
+                    .for_each(|job| read_after(&process, &responder, job, check.as_ref()));
+            }
         }
     };
-    process.shared_waits.reads.hand_over(partition, job, rows * ASKED_ROW_BYTES, deadline, |_, _| true, executor);
+    process.shared_waits.reads.hand_over(partition, job, rows * ROW_BYTES, deadline, |_, _| true, executor);
 }
 
 fn read_after(process: &Arc<Process>, responder: &Responder, mut job: Job, check: Option<&Arc<SharedCheck>>) {
-    let mut answers = Vec::new();
-    let answered =
-        read_at_once(responder, &job.sender, &mut job.requests, job.began, check.map(|check| &**check), &mut answers);
-    if answered > 0 {
-        job.ticket.send(vec![responder.node().response_budget().count(answers.into())], answered);
+    let budget = job.ticket.budget(responder.node());
+    if budget.has_room() {
+        let mut answers = Vec::new();
+        let answered = read_at_once(
+            responder,
+            &job.sender,
+            &mut job.requests,
+            job.began,
+            check.map(|check| &**check),
+            &mut answers,
+        );
+        if answered > 0 {
+            let answers = budget.count(answers.into());
+            job.ticket.send(vec![answers], answered);
+        }
     }
     if !job.requests.is_empty() {
         job.start(process, &Span::untraced(), Way { pass_to: None, check: check.cloned() });
@@ -97,7 +120,7 @@ pub(super) fn are_small_writes(requests: &[op::Request]) -> bool {
 pub(super) fn write(process: &Arc<Process>, responder: &Responder, job: Job) -> Queued {
     let partition = partition_of(&job);
     let deadline = responder.deadline_of(&job.requests, job.began);
-    let bytes = job.requests.len() * ASKED_ROW_BYTES;
+    let bytes = job.requests.len() * ROW_BYTES;
     let (unqueued, queued) = oneshot::channel();
     let alike = |(one, _): &(Job, _), (other, _): &(Job, _)| waits_alike(&one.requests[0], &other.requests[0]);
     process.shared_waits.writes.hand_over(partition, (job, unqueued), bytes, deadline, alike, || {
@@ -134,7 +157,7 @@ async fn write_together(process: &Arc<Process>, responder: &Responder, mut jobs:
         jobs.next_if(|job| job.ticket.unanswered() == 0);
     };
     while !requests.is_empty() {
-        responder.reply_together(&mut requests, began..deadline, None, &mut out).await;
+        responder.reply_together(&mut requests, began..deadline, Terms::default(), &mut out).await;
     }
 }
 

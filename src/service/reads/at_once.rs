@@ -11,6 +11,7 @@ use super::{SLICE_BYTES, range_read::RangeRead};
 use crate::{
     executor::{Call, Executor, short_range_rows},
     read_point::{self, Freshness},
+    responder::Terms,
 };
 use bytes::{Bytes, BytesMut};
 use meridian_base::{error::Error, key::PartitionId};
@@ -43,6 +44,11 @@ pub struct SharedCheck {
 }
 
 impl SharedCheck {
+    /// Starts to load the rows of the first [`kv::PREFETCH_ROWS_MAX`] of these requests, all at the same time.
+    pub fn prefetch<'a>(&self, requests: impl Iterator<Item = &'a op::Request>) {
+        self.partition.group().try_read(|machine| machine.store().prefetch(requests.filter_map(key_of)));
+    }
+
     pub(crate) const fn began(&self) -> Instant {
         self.began
     }
@@ -80,7 +86,7 @@ impl Executor {
         let op = requests.first()?.op.as_ref()?;
         let began = time.start;
         let map = self.node.routing().look();
-        let call = self.call(&map, requests.first(), time, check).ok()??;
+        let call = self.call(&map, requests.first(), time, Terms { check, budget: None }).ok()??;
         let point = match call.checked {
             Some(checked) => *checked.as_ref().ok().filter(|_| !call.partition.group().is_busy())?,
             None => read_point::level_at_once(&call.partition, &ReadLevel::of(op.options()).ok()?)?,
@@ -120,9 +126,7 @@ impl Call<'_> {
         let row_bytes_max = if self.answers.has_room() { u64::MAX } else { SMALL_RESPONSE_BYTES };
         let start = out.len();
         let put = |(at, request): (usize, &op::Request)| {
-            if requests.len() > 1 && at.is_multiple_of(kv::PREFETCH_ROWS_MAX) {
-                store.prefetch(requests[at..].iter().take(kv::PREFETCH_ROWS_MAX).filter_map(key_of));
-            }
+            prefetch(store, requests, at);
             make_room(out, start, at, requests.len())?;
             let key = key_of(request)?;
             self.rules.check_key(key).ok()?;
@@ -155,6 +159,7 @@ impl Call<'_> {
         let mut rows = 0;
         let start = out.len();
         let put = |(at, request): (usize, &op::Request)| {
+            prefetch(store, requests, at);
             make_room(out, start, at, requests.len())?;
             let mut read = RangeRead::of(request, self).ok()?;
             // A large page waits for its turn.
@@ -179,8 +184,23 @@ impl Call<'_> {
     }
 }
 
+/// The key of a get, or a bound of a range that the store has to search for.
 fn key_of(request: &op::Request) -> Option<&Bytes> {
-    if let Some(Op::Get(get)) = &request.op { Some(&get.key) } else { None }
+    let (first, second) = match request.op.as_ref()? {
+        Op::Get(get) => return Some(&get.key),
+        Op::Scan(v1::ScanRequest { range: Some(range), .. }) => (&range.lower, &range.upper),
+        // Ranks all have the same lower bound.
+        Op::Count(v1::CountRequest { range: Some(range), .. }) => (&range.upper, &range.lower),
+        _ => return None,
+    };
+    first.as_ref().or(second.as_ref()).map(|bound| &bound.key)
+}
+
+/// Starts to load the rows of the next few requests, before the one `at` is answered.
+fn prefetch(store: &kv::Store, requests: &[op::Request], at: usize) {
+    if at + 1 < requests.len() && at.is_multiple_of(kv::PREFETCH_ROWS_MAX) {
+        store.prefetch(requests[at..].iter().take(kv::PREFETCH_ROWS_MAX).filter_map(key_of));
+    }
 }
 
 /// Prepares `out` for the answer `at` of `all`, which begin at `start`. `None`: the message is full.

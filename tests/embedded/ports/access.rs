@@ -139,7 +139,7 @@ pub(crate) async fn add(admin: &Client, name: &str, grants: &[(Right, &str, &'st
     format!("mrd1.{name}.secret{name}")
 }
 
-fn with<T>(token: &str, message: T) -> Request<T> {
+pub(super) fn with<T>(token: &str, message: T) -> Request<T> {
     let mut request = Request::new(message);
     if !token.is_empty() {
         request.metadata_mut().insert("authorization", format!("Bearer {token}").parse().unwrap());

@@ -4,6 +4,7 @@ pub(crate) mod access;
 pub(crate) mod console;
 mod detours;
 mod encryption;
+mod pipelines;
 mod quotas;
 mod reach;
 mod readiness;
