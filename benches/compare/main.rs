@@ -18,6 +18,7 @@
 //! | `load` | runs the clients and measures them |
 //! | `figures` | medians and tables of what was measured |
 //! | `options` | the command line |
+//! | `floor` | measures a bare gRPC stream |
 //! | `instructions` | counts the instructions of the nodes |
 //! | `watches` | measures watches and times to live |
 //! | `long` | measures what takes long: memory, and puts during a long scan |
@@ -31,6 +32,7 @@
 
 mod etcd;
 mod figures;
+mod floor;
 mod grpc;
 mod instructions;
 mod load;
@@ -53,6 +55,7 @@ use load::{Data, Plan};
 use long::Long;
 use options::Options;
 use report::{Facts, Report};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::{
     collections::{BTreeMap, BTreeSet},
     path::Path,
@@ -104,6 +107,9 @@ fn main() -> ExitCode {
 }
 
 fn run(options: &Options) -> anyhow::Result<()> {
+    // Separate clients need more connections than a shell usually allows.
+    let files = getrlimit(Resource::Nofile).maximum;
+    setrlimit(Resource::Nofile, Rlimit { current: files, maximum: files })?;
     // Leaves half of the cores to the servers. With more threads than cores, threads would have to wake each other for
     // every answer.
     let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
@@ -121,6 +127,12 @@ fn run(options: &Options) -> anyhow::Result<()> {
 }
 
 async fn compare(options: &Options) -> anyhow::Result<()> {
+    if let Some(address) = &options.serve_floor {
+        return floor::serve(address).await;
+    }
+    if options.floor {
+        return floor::measure(options).await;
+    }
     let (workloads, long) = chosen(options)?;
     let (ways, facts) = installed(options)?;
     let systems: BTreeSet<System> = ways.iter().map(|way| way.system()).collect();
@@ -278,6 +290,11 @@ async fn measure(
         let connector = Connector::open(way, &running[&way.system()].cluster).await?;
         let clients = workload.clients(way, options.clients as usize);
         let mut callers = connector.callers(clients);
+        if workload.clients == Clients::Separate {
+            for (client, caller) in callers.iter_mut().enumerate() {
+                *caller = connector.separate_caller(&running[&way.system()].cluster, client).await?;
+            }
+        }
         if way == Way::Meridian && matches!(workload.mix, Mix::Update | Mix::Transfer(true)) {
             callers.clear();
             for program in 0..HOT_PROGRAMS {

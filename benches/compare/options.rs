@@ -14,6 +14,12 @@ pub(crate) struct Options {
     /// Also measure memory, puts during a long scan, and watches, which takes long
     #[arg(long)]
     pub(crate) long: bool,
+    /// Measure only a bare gRPC stream for each client, and print its rounds as JSON
+    #[arg(long)]
+    pub(crate) floor: bool,
+    /// Given by --floor to its server
+    #[arg(long, hide = true)]
+    pub(crate) serve_floor: Option<String>,
     /// Only these systems and clients (default: all that are installed)
     #[arg(long, value_name = "WAY,…", value_delimiter = ',')]
     pub(crate) only: Vec<Way>,

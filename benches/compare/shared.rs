@@ -80,6 +80,12 @@ impl Channels {
         Ok(Self { nodes, addresses: addresses.to_vec(), leaders: Arc::default() })
     }
 
+    /// Other connections to the same nodes, with the same knowledge of the leaders.
+    pub(crate) fn separate(&self) -> anyhow::Result<Self> {
+        let other = Self::new(&self.addresses)?.encrypted(self.nodes[0][0].tls.as_ref());
+        Ok(Self { leaders: Arc::clone(&self.leaders), ..other })
+    }
+
     /// The same, with TLS if there are certificates.
     pub(crate) fn encrypted(mut self, certificates: Option<&Arc<Certificates>>) -> Self {
         self.nodes.iter_mut().flatten().for_each(|channel| channel.tls = certificates.cloned());

@@ -194,6 +194,16 @@ impl Connector {
         (0..clients).map(|client| self.caller(client)).collect()
     }
 
+    /// The caller of a client that shares no connection with others.
+    pub(crate) async fn separate_caller(&self, cluster: &Cluster, client: usize) -> anyhow::Result<Caller> {
+        Ok(match self {
+            Self::Meridian(_) => Self::open(Way::Meridian, cluster).await?.caller(client),
+            Self::MeridianUnary(channels) => Self::MeridianUnary(channels.separate()?).caller(client),
+            Self::Etcd(channels) => Self::Etcd(channels.separate()?).caller(client),
+            Self::Valkey(_) | Self::ValkeyPipelined(_) => self.caller(client),
+        })
+    }
+
     /// The caller of one client.
     pub(crate) fn caller(&self, client: usize) -> Caller {
         match self {

@@ -36,6 +36,8 @@ pub(crate) struct Workload {
 pub(crate) enum Clients {
     /// The number in the options.
     Many,
+    /// The number in the options, each with connections of its own, like processes.
+    Separate,
     /// At most [`SCANNERS`].
     Few,
     /// At most 100.
@@ -129,6 +131,10 @@ pub(crate) const ALL: &[Workload] = &[
     of("rank", "rank of a random key", Mix::Rank, Clients::Many),
     of("near-page", "20 rows at a small offset", Mix::NearPage, Clients::Many),
     of("far-page", "20 rows at the middle offset", Mix::FarPage, Clients::Many),
+    of("separate-put", "put, separate clients", Mix::Put, Clients::Separate),
+    of("separate-get", "get, linearizable, separate clients", Mix::Get(Level::Linearizable), Clients::Separate),
+    of("separate-lease", "get, lease, separate clients", Mix::Get(Level::Lease), Clients::Separate),
+    of("separate-eventual", "get, eventual, separate clients", Mix::Get(Level::Eventual), Clients::Separate),
     of("one-put", "put, one client", Mix::Put, Clients::One),
     of("one-get", "get, linearizable, one client", Mix::Get(Level::Linearizable), Clients::One),
     of("one-transact", "transaction, one client", Mix::Transact, Clients::One),
@@ -153,7 +159,7 @@ impl Workload {
             return many.min(KEY_WALKERS);
         }
         match self.clients {
-            Clients::Many | Clients::Paced => many,
+            Clients::Many | Clients::Separate | Clients::Paced => many,
             Clients::Few => many.min(SCANNERS),
             Clients::Hundred => many.min(100),
             Clients::One => 1,
@@ -162,6 +168,7 @@ impl Workload {
 
     pub(crate) const fn is_for(&self, way: Way) -> bool {
         match self.mix {
+            _ if matches!((self.clients, way), (Clients::Separate, Way::ValkeyPipelined)) => false,
             _ if self.mix.uses_sorted_sets() => true,
             Mix::Get(level) => way.can_read(level),
             Mix::Scan(..) | Mix::LongScan(_) | Mix::ShortScans => way.can_scan(),
