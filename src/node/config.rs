@@ -132,7 +132,7 @@ define_settings! {
         #[setting("storage", flag = "storage", value = "disk|memory")]
         storage: Storage = Storage::Disk,
 
-        /// Threads that answer requests and replicate. `auto` is half of the cores, or what `TOKIO_WORKER_THREADS` says.
+        /// Threads that answer requests and replicate. `auto` is `TOKIO_WORKER_THREADS`, or all cores but two, at least half.
         // The log has a thread of its own, and the kernel needs a share. Idle workers cost CPU time, because they wake each
         // other.
         #[setting("threads", flag = "threads", value = "NUMBER", allowed = 1..=bounds::THREADS_MAX)]

@@ -105,6 +105,11 @@ impl FromArgMatches for SettingFlags {
     }
 }
 
+/// The workers for `threads = auto`. Up to two cores are left to the log's thread and the kernel.
+const fn auto_threads(cores: usize) -> usize {
+    if cores > 4 { cores - 2 } else { cores.div_ceil(2) }
+}
+
 impl Start {
     /// Reads the settings. Returns the number of worker threads for the runtime; `None` leaves that to tokio's variable.
     ///
@@ -112,8 +117,8 @@ impl Start {
     /// When the configuration is wrong.
     pub fn prepare(&mut self) -> Result<Option<usize>, Failure> {
         let config = self.resolved.insert(Box::new(self.node_config()?));
-        let half = || std::thread::available_parallelism().map_or(1, |cores| cores.get().div_ceil(2));
-        let auto = || std::env::var_os("TOKIO_WORKER_THREADS").is_none().then(half);
+        let by_cores = || std::thread::available_parallelism().map_or(1, |cores| auto_threads(cores.get()));
+        let auto = || std::env::var_os("TOKIO_WORKER_THREADS").is_none().then(by_cores);
         Ok(config.threads.map(|threads| threads as usize).or_else(auto))
     }
 
@@ -271,7 +276,8 @@ mod tests {
         assert_eq!(threads("3"), Ok(Some(3)));
         assert!(threads("0").unwrap_err().contains("threads: must be at least 1"));
         let cores = std::thread::available_parallelism().unwrap().get();
-        assert!(threads("auto").unwrap().is_none_or(|threads| threads == cores.div_ceil(2)));
+        assert!(threads("auto").unwrap().is_none_or(|threads| threads == auto_threads(cores)));
+        assert_eq!([1, 2, 3, 4, 5, 8, 64].map(auto_threads), [1, 1, 2, 2, 3, 6, 62]);
     }
 
     #[test]
