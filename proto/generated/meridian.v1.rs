@@ -2136,7 +2136,8 @@ pub struct ListLeadersReply {
     /// The ranges, in ascending order. The first one has an empty `start`, and each ends where the next one begins.
     #[prost(message, repeated, tag = "2")]
     pub ranges: ::prost::alloc::vec::Vec<LeaderRange>,
-    /// The address of each node that `ranges` names, as host:port.
+    /// The address of each node with a replica of the keyspace, as host:port. Nodes before release 0.6 list only those that
+    /// `ranges` names.
     #[prost(btree_map = "uint64, string", tag = "3")]
     pub addresses: ::prost::alloc::collections::BTreeMap<
         u64,
@@ -3044,6 +3045,25 @@ pub struct ClusterStatusReply {
     /// The latest repair of each node that has made one within a day, for people.
     #[prost(string, repeated, tag = "47")]
     pub last_repairs: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Set while partitions are split or moved, as after nodes were added.
+    #[prost(message, optional, tag = "48")]
+    pub rebalancing: ::core::option::Option<Rebalancing>,
+}
+/// How far the cluster has come in spreading its rows and its work.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Rebalancing {
+    /// How much of their share of the data the nodes hold, in percent. The end can be below 100, because partitions move whole.
+    #[prost(uint32, tag = "1")]
+    pub spread_percent: u32,
+    /// Number of partitions whose replicas are moving.
+    #[prost(uint64, tag = "2")]
+    pub partitions_moving: u64,
+    /// Number of partitions that are being split, or are about to be.
+    #[prost(uint64, tag = "3")]
+    pub partitions_splitting: u64,
+    /// The same for people.
+    #[prost(string, tag = "4")]
+    pub summary: ::prost::alloc::string::String,
 }
 /// Lets the cluster accept only encrypted connections.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

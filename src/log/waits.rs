@@ -7,6 +7,8 @@ use tokio::time::Instant;
 const HUNG_FACTOR: u32 = 5;
 /// The least and the most time after which a write hangs.
 const HUNG_AFTER: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(10));
+/// A batch of this size takes its time for its bytes rather than for its sync.
+const LARGE_BATCH_BYTES: usize = 1 << 20;
 
 /// How long a log has been waiting for its disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -19,6 +21,8 @@ pub struct DiskWait {
     pub usual: Duration,
     /// From this age on, the write hangs. It is higher on a disk whose latest writes were slow.
     pub hung_after: Duration,
+    /// The time of all finished writes of large batches. A log that syncs small batches all the time could take more.
+    pub loaded: Duration,
 }
 
 /// The times of the running write and of the latest ones.
@@ -26,6 +30,8 @@ pub struct DiskWait {
 pub(crate) struct Waits {
     began: Option<Instant>,
     latest: [Duration; 8],
+    is_large: bool,
+    loaded: Duration,
 }
 
 impl Waits {
@@ -33,10 +39,18 @@ impl Waits {
         self.began = Some(Instant::now());
     }
 
+    /// Notes the size of the write that has begun.
+    pub(crate) const fn set_bytes(&mut self, bytes: usize) {
+        self.is_large = bytes >= LARGE_BATCH_BYTES;
+    }
+
     pub(crate) fn end(&mut self) {
         if let Some(began) = self.began.take() {
             self.latest.rotate_right(1);
             self.latest[0] = began.elapsed();
+            if self.is_large {
+                self.loaded += self.latest[0];
+            }
         }
     }
 
@@ -49,6 +63,7 @@ impl Waits {
             running: self.began.map(|began| began.elapsed()).unwrap_or_default(),
             latest: self.latest[0],
             usual,
+            loaded: self.loaded,
             hung_after: (HUNG_FACTOR * usual).clamp(HUNG_AFTER.0, HUNG_AFTER.1),
         }
     }
@@ -57,6 +72,18 @@ impl Waits {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn only_large_batches_count_as_load() {
+        let mut waits = Waits::default();
+        for (bytes, seconds) in [(LARGE_BATCH_BYTES, 1), (LARGE_BATCH_BYTES - 1, 2), (LARGE_BATCH_BYTES, 4)] {
+            waits.begin();
+            waits.set_bytes(bytes);
+            tokio::time::advance(Duration::from_secs(seconds)).await;
+            waits.end();
+        }
+        assert_eq!(waits.current().loaded.as_secs(), 5);
+    }
 
     #[tokio::test(start_paused = true)]
     async fn a_slow_disk_gets_more_time_but_not_one_that_stalled_once() {

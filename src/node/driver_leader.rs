@@ -155,14 +155,17 @@ struct Leader {
 impl Leader {
     /// The next steps. Also starts splits and merges.
     fn decide(&mut self, node: &Arc<Node>, state: &State) -> Vec<Decision> {
-        let health = self.health(node, state.map());
+        let mut health = self.health(node, state.map());
         let mut decisions = self.plan(state, &health);
         if self.balanced.is_none_or(|at| at.elapsed() >= BALANCE_EVERY) {
             self.balanced = Some(Instant::now());
             let now_ms = self.began.map_or(0, |began| began.elapsed().as_millis() as u64);
             let loads = node.soft_state.lock().loads.clone();
+            health.pressures = node.pressures(state.map(), &health);
+            let due = split::start_planned(node, &node.routing.map(), &health);
+            self.balancer.wait_for_splits(due);
             decisions.extend(self.balancer.plan(state, &health, &loads, now_ms));
-            split::start_planned(node, &node.routing.map(), &health);
+            node.conditions.update(|own| own.rebalancing = self.balancer.progress());
             merge::start_planned(node, &node.routing.map());
         }
         decisions
@@ -208,6 +211,7 @@ impl Leader {
             etcd_ports: node.conditions.etcd_ports(node.id()),
             full: nodes.into_iter().filter(is_full).collect(),
             behind: node.conditions.behind(),
+            ..placement::Liveness::default()
         }
     }
 }

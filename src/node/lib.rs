@@ -42,7 +42,7 @@
 //! | Who pings whom, and how does a node learn of the others in a large cluster? | `upkeep::pings`, `peers::watched`; `upkeep::news` |
 //! | What do nodes tell each other of their health? | `peers::conditions`, with what `upkeep::followers` and `disk` find out |
 //! | Which feature levels do the nodes know? Who raises the level of the cluster? | `peers::levels`, `upgrade` |
-//! | Where do the figures for planning come from? | `partition::traffic`, `cpu`, `upkeep::load_reports`, `soft_state` |
+//! | Where do the figures for planning come from? | `partition::traffic`, `pressure`, `upkeep::load_reports`, `soft_state` |
 //! | What is in the data directory? | [`identity`] |
 //! | Which settings are there? | [`config`] |
 //!
@@ -54,7 +54,6 @@
 mod addresses;
 mod clock;
 pub mod config;
-mod cpu;
 mod damage;
 mod disk;
 pub mod driver_client;
@@ -73,6 +72,7 @@ mod maps;
 pub mod partition;
 mod parts;
 mod peers;
+mod pressure;
 mod reconcile;
 #[cfg(test)]
 #[path = "../../tests/released/recorded.rs"]
@@ -115,6 +115,7 @@ pub use parts::{Disk, Node, Parts, Scale};
 pub use peers::liveness::{CONTACT_LOST_AFTER, Liveness};
 pub use peers::messages::Label;
 pub use peers::starts::REPORT_START_EVERY;
+pub use pressure::Served;
 pub use reshape::merge::merge_partitions;
 pub use reshape::recovery::{Survey, recover_partition, survey_partition};
 pub use reshape::split::{SplitAt, split_partition};

@@ -5,7 +5,6 @@
 
 use super::{
     clock::time::{CLOCK_POLL, NodeTime},
-    cpu::CpuUsage,
     driver_client::DriverClient,
     drops::Drops,
     elections::Elections,
@@ -20,6 +19,7 @@ use super::{
     machines::{DriverMachine, NewChildren},
     partition::{Partition, PartitionContext, proposer::Proposer, traffic::ReplicaFigures},
     peers::{board::Board, conditions::Conditions, liveness::Liveness, messages::Label},
+    pressure::{Served, Shortages},
     replicas::Replicas,
     saved_map::{SaveMap, SavedMap},
     soft_state::{PlannerSettings, SoftState},
@@ -91,9 +91,6 @@ pub struct Parts {
     pub save_map: SaveMap,
     /// How much the node accepts and stores.
     pub budgets: Budgets,
-    /// A node that uses this many cores or more is short of CPU. A partition is split for its traffic only if the node
-    /// that leads it is short of CPU.
-    pub busy_cores: f64,
     /// Used while this node leads the placement driver.
     pub planner: PlannerSettings,
     /// When the cluster counts as large.
@@ -130,7 +127,8 @@ pub struct Node {
     pub(super) label: Mutex<Label>,
     /// Leases that have ended since the last ping, in a large cluster.
     pub(super) ended_leases: Mutex<Vec<u64>>,
-    pub(super) cpu: CpuUsage,
+    pub(super) served: Mutex<Served>,
+    pub(super) shortages: Mutex<Shortages>,
     pub(super) elections: Mutex<Elections>,
     /// The groups whose replicas here make no progress.
     pub(super) stuck: Mutex<Vec<PartitionId>>,
@@ -158,9 +156,7 @@ pub struct Node {
 impl Node {
     /// Puts the parts together. Starts only the proposer: see [`Node::start`].
     pub(super) fn assemble(parts: Parts) -> Self {
-        let Parts {
-            clock, endpoint, raft, recovered, map, save_map, budgets, busy_cores, planner, scale, disk, ..
-        } = parts;
+        let Parts { clock, endpoint, raft, recovered, map, save_map, budgets, planner, scale, disk, .. } = parts;
         let (follow_map, reconcile) = <(Arc<Notify>, Arc<Notify>)>::default();
         let liveness = Liveness::new(Arc::clone(&endpoint));
         let quotas = Quotas::default();
@@ -198,7 +194,8 @@ impl Node {
             board: Mutex::default(),
             label: Mutex::new(Label { highest_level: Level::LATEST.number(), ..Label::default() }),
             ended_leases: Mutex::default(),
-            cpu: CpuUsage::new(busy_cores),
+            served: Mutex::default(),
+            shortages: Mutex::default(),
             elections: Mutex::default(),
             stuck: Mutex::default(),
             planner,

@@ -89,7 +89,6 @@ pub(super) fn start_in(
         save_map: Box::new(|_| Box::pin(async { Ok(()) })),
         scale: Default::default(),
         budgets: Budgets::default(),
-        busy_cores: 1.0,
         planner: PlannerSettings {
             down_after: Duration::from_secs(300),
             split_bytes: Some(u64::MAX),

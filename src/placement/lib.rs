@@ -19,6 +19,7 @@
 //! | Which replicas does a partition have, and which should it have? | [`partition`] |
 //! | What can be asked of the driver, and what happens then? | [`command`], [`state`] |
 //! | Where is a split planned? A merge? A repair? A move of load? | [`planner`]: `splits`, `merges`, `members`, `balancer` |
+//! | Which nodes are short of CPU, link or disk? | [`pressure`] |
 //! | Which nodes should hold a new partition? | [`ring`] |
 //! | In which zones should a keyspace be led? | [`leader_zones`] |
 //! | Why was something decided? | [`decisions`] |
@@ -57,6 +58,7 @@ mod messages;
 pub mod partition;
 pub mod planner;
 pub mod policies;
+pub mod pressure;
 pub mod recovery;
 mod refusals;
 pub mod ring;

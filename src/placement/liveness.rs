@@ -6,6 +6,7 @@
 //! | silent for 3 s | dead | another node initializes the new groups that it was to initialize |
 //! | silent for `down_after_ms` | down | its replicas are replaced on other nodes |
 
+use crate::pressure::Pressures;
 use meridian_base::key::{NodeId, PartitionId};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -43,6 +44,8 @@ pub struct Liveness {
     pub full: BTreeSet<NodeId>,
     /// For each group, the members that have lacked log entries for some time.
     pub behind: BTreeMap<PartitionId, BTreeSet<NodeId>>,
+    /// Which nodes are short of a resource.
+    pub pressures: Pressures,
 }
 
 /// What [`Liveness::summary`] returns.

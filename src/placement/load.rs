@@ -73,6 +73,12 @@ impl PartitionLoad {
     pub const fn leader_work(&self) -> u64 {
         LEADER_REQUESTS + self.reads_per_s as u64 + self.writes_per_s as u64 + self.traffic_per_s as u64 / REQUEST_BYTES
     }
+
+    /// All the work that requests cause on the leader, in requests per second.
+    #[must_use]
+    pub const fn request_work(&self) -> u64 {
+        self.leader_work() - LEADER_REQUESTS + self.member_work()
+    }
 }
 
 /// The loads of partitions by id.
@@ -90,7 +96,9 @@ impl Loads {
     pub fn update(&mut self, report: &Self, elapsed_ms: u64) {
         let blend = |old: u32, new: u32| {
             let weighted = u64::from(old) * BLEND_MS + u64::from(new) * elapsed_ms;
-            (weighted / (BLEND_MS + elapsed_ms).max(1)) as u32
+            let total_ms = BLEND_MS + elapsed_ms;
+            // Rounds towards the new rate. Otherwise a low rate would never be reached.
+            (if new > old { weighted.div_ceil(total_ms) } else { weighted / total_ms }) as u32
         };
         for (id, new) in &report.0 {
             let old = self.0.entry(*id).or_insert(*new);

@@ -455,6 +455,7 @@ async fn serve(handle: ServerHandle, socket: net::Port, etcd: Vec<net::Port>) ->
                 }
                 env::spawn(forming::join::run(Arc::clone(process)));
                 env::spawn(host::run(Arc::clone(process)));
+                env::spawn(host::shortage::run(Arc::clone(process), address));
             });
         }
         // `ServerHandle::failed` reports this, as it does when the cluster refuses the node later.

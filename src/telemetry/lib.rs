@@ -136,6 +136,8 @@ catalogue! {
     LINK_ROUND_TRIP_SECONDS: gauge = "meridian_link_round_trip_seconds";
     /// For how long the link to another node has been full, by `peer`.
     LINK_FULL_SECONDS: gauge = "meridian_link_full_seconds";
+    /// 1 while this node is short of a resource, by `kind`: `cpu`, `link` or `disk`.
+    PRESSURE: gauge = "meridian_pressure";
     /// 1 if a quorum is too far away for this node to lead.
     QUORUM_TOO_FAR: gauge = "meridian_quorum_too_far";
     /// Groups whose leadership this node has lost or handed over four times in two minutes.

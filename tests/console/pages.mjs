@@ -346,6 +346,7 @@ try {
     const names = ['a-long-name-of-an-empty-keyspace', 'default', 'shop'];
     const events = {
       overview: { node: 1, health: { level: 'good', sentence: 'All is well.', problems: [] },
+        rebalancing: '58 % of the data is in place',
         checks: { minutes: 5, repairs: 1, last_repairs: ['<b>map.bin</b>'] },
         nodes: [{ id: 1, address: '', is_alive: true }],
         backup: {}, events: [], consoles: [], keyspaces: names.map((name, at) => ({ id: at + 1, name })) },
@@ -361,6 +362,7 @@ try {
     await narrow.goto(url);
     await narrow.waitForFunction(() => globalThis.labels.has('shop'));
     assert.match(await narrow.evaluate(() => [...globalThis.labels].join(' ')), /^a-long[-a-z]*… default shop/);
+    await narrow.getByText('Rebalancing: 58 % of the data is in place.').waitFor();
     await narrow.getByText('All data was checked within the last 5 minutes. Repairs: 1. Repaired <b>map.bin</b>.').waitFor();
     await narrow.context().close();
   });

@@ -488,8 +488,6 @@ impl World {
                 start: meridian_node::Start { cores: cores(n), scanned_bytes: 0 },
                 scale: settings.scale,
                 budgets: Budgets::default(),
-                // The simulation measures no CPU time. So partitions are split for their work even if nodes seem idle.
-                busy_cores: 0.0,
                 planner: PlannerSettings {
                     down_after: settings.down_after,
                     split_bytes,

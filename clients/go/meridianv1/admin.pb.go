@@ -287,7 +287,9 @@ type ClusterStatusReply struct {
 	// How often nodes have repaired damage since their starts.
 	Repairs uint64 `protobuf:"varint,46,opt,name=repairs,proto3" json:"repairs,omitempty"`
 	// The latest repair of each node that has made one within a day, for people.
-	LastRepairs   []string `protobuf:"bytes,47,rep,name=last_repairs,json=lastRepairs,proto3" json:"last_repairs,omitempty"`
+	LastRepairs []string `protobuf:"bytes,47,rep,name=last_repairs,json=lastRepairs,proto3" json:"last_repairs,omitempty"`
+	// Set while partitions are split or moved, as after nodes were added.
+	Rebalancing   *Rebalancing `protobuf:"bytes,48,opt,name=rebalancing,proto3" json:"rebalancing,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -518,6 +520,86 @@ func (x *ClusterStatusReply) GetLastRepairs() []string {
 	return nil
 }
 
+func (x *ClusterStatusReply) GetRebalancing() *Rebalancing {
+	if x != nil {
+		return x.Rebalancing
+	}
+	return nil
+}
+
+// How far the cluster has come in spreading its rows and its work.
+type Rebalancing struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// How much of their share of the data the nodes hold, in percent. The end can be below 100, because partitions move whole.
+	SpreadPercent uint32 `protobuf:"varint,1,opt,name=spread_percent,json=spreadPercent,proto3" json:"spread_percent,omitempty"`
+	// Number of partitions whose replicas are moving.
+	PartitionsMoving uint64 `protobuf:"varint,2,opt,name=partitions_moving,json=partitionsMoving,proto3" json:"partitions_moving,omitempty"`
+	// Number of partitions that are being split, or are about to be.
+	PartitionsSplitting uint64 `protobuf:"varint,3,opt,name=partitions_splitting,json=partitionsSplitting,proto3" json:"partitions_splitting,omitempty"`
+	// The same for people.
+	Summary       string `protobuf:"bytes,4,opt,name=summary,proto3" json:"summary,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Rebalancing) Reset() {
+	*x = Rebalancing{}
+	mi := &file_meridian_v1_admin_proto_msgTypes[4]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Rebalancing) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Rebalancing) ProtoMessage() {}
+
+func (x *Rebalancing) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_admin_proto_msgTypes[4]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Rebalancing.ProtoReflect.Descriptor instead.
+func (*Rebalancing) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{4}
+}
+
+func (x *Rebalancing) GetSpreadPercent() uint32 {
+	if x != nil {
+		return x.SpreadPercent
+	}
+	return 0
+}
+
+func (x *Rebalancing) GetPartitionsMoving() uint64 {
+	if x != nil {
+		return x.PartitionsMoving
+	}
+	return 0
+}
+
+func (x *Rebalancing) GetPartitionsSplitting() uint64 {
+	if x != nil {
+		return x.PartitionsSplitting
+	}
+	return 0
+}
+
+func (x *Rebalancing) GetSummary() string {
+	if x != nil {
+		return x.Summary
+	}
+	return ""
+}
+
 // Lets the cluster accept only encrypted connections.
 type RequireTlsRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -529,7 +611,7 @@ type RequireTlsRequest struct {
 
 func (x *RequireTlsRequest) Reset() {
 	*x = RequireTlsRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[4]
+	mi := &file_meridian_v1_admin_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -541,7 +623,7 @@ func (x *RequireTlsRequest) String() string {
 func (*RequireTlsRequest) ProtoMessage() {}
 
 func (x *RequireTlsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[4]
+	mi := &file_meridian_v1_admin_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -554,7 +636,7 @@ func (x *RequireTlsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RequireTlsRequest.ProtoReflect.Descriptor instead.
 func (*RequireTlsRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{4}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *RequireTlsRequest) GetAnyway() bool {
@@ -575,7 +657,7 @@ type RequireTlsReply struct {
 
 func (x *RequireTlsReply) Reset() {
 	*x = RequireTlsReply{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[5]
+	mi := &file_meridian_v1_admin_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -587,7 +669,7 @@ func (x *RequireTlsReply) String() string {
 func (*RequireTlsReply) ProtoMessage() {}
 
 func (x *RequireTlsReply) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[5]
+	mi := &file_meridian_v1_admin_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -600,7 +682,7 @@ func (x *RequireTlsReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RequireTlsReply.ProtoReflect.Descriptor instead.
 func (*RequireTlsReply) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{5}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *RequireTlsReply) GetChanged() bool {
@@ -621,7 +703,7 @@ type RaiseFeatureLevelRequest struct {
 
 func (x *RaiseFeatureLevelRequest) Reset() {
 	*x = RaiseFeatureLevelRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[6]
+	mi := &file_meridian_v1_admin_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -633,7 +715,7 @@ func (x *RaiseFeatureLevelRequest) String() string {
 func (*RaiseFeatureLevelRequest) ProtoMessage() {}
 
 func (x *RaiseFeatureLevelRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[6]
+	mi := &file_meridian_v1_admin_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -646,7 +728,7 @@ func (x *RaiseFeatureLevelRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RaiseFeatureLevelRequest.ProtoReflect.Descriptor instead.
 func (*RaiseFeatureLevelRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{6}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *RaiseFeatureLevelRequest) GetDryRun() bool {
@@ -673,7 +755,7 @@ type RaiseFeatureLevelReply struct {
 
 func (x *RaiseFeatureLevelReply) Reset() {
 	*x = RaiseFeatureLevelReply{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[7]
+	mi := &file_meridian_v1_admin_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -685,7 +767,7 @@ func (x *RaiseFeatureLevelReply) String() string {
 func (*RaiseFeatureLevelReply) ProtoMessage() {}
 
 func (x *RaiseFeatureLevelReply) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[7]
+	mi := &file_meridian_v1_admin_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -698,7 +780,7 @@ func (x *RaiseFeatureLevelReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RaiseFeatureLevelReply.ProtoReflect.Descriptor instead.
 func (*RaiseFeatureLevelReply) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{7}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *RaiseFeatureLevelReply) GetFeatureLevel() uint32 {
@@ -744,7 +826,7 @@ type NodeFeatureLevel struct {
 
 func (x *NodeFeatureLevel) Reset() {
 	*x = NodeFeatureLevel{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[8]
+	mi := &file_meridian_v1_admin_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -756,7 +838,7 @@ func (x *NodeFeatureLevel) String() string {
 func (*NodeFeatureLevel) ProtoMessage() {}
 
 func (x *NodeFeatureLevel) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[8]
+	mi := &file_meridian_v1_admin_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -769,7 +851,7 @@ func (x *NodeFeatureLevel) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeFeatureLevel.ProtoReflect.Descriptor instead.
 func (*NodeFeatureLevel) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{8}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *NodeFeatureLevel) GetNode() uint64 {
@@ -802,7 +884,7 @@ type ListNodesRequest struct {
 
 func (x *ListNodesRequest) Reset() {
 	*x = ListNodesRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[9]
+	mi := &file_meridian_v1_admin_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -814,7 +896,7 @@ func (x *ListNodesRequest) String() string {
 func (*ListNodesRequest) ProtoMessage() {}
 
 func (x *ListNodesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[9]
+	mi := &file_meridian_v1_admin_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -827,7 +909,7 @@ func (x *ListNodesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListNodesRequest.ProtoReflect.Descriptor instead.
 func (*ListNodesRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{9}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{10}
 }
 
 // The nodes.
@@ -841,7 +923,7 @@ type ListNodesReply struct {
 
 func (x *ListNodesReply) Reset() {
 	*x = ListNodesReply{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[10]
+	mi := &file_meridian_v1_admin_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -853,7 +935,7 @@ func (x *ListNodesReply) String() string {
 func (*ListNodesReply) ProtoMessage() {}
 
 func (x *ListNodesReply) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[10]
+	mi := &file_meridian_v1_admin_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -866,7 +948,7 @@ func (x *ListNodesReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListNodesReply.ProtoReflect.Descriptor instead.
 func (*ListNodesReply) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{10}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *ListNodesReply) GetNodes() []*NodeStatus {
@@ -899,7 +981,7 @@ type NodeStatus struct {
 
 func (x *NodeStatus) Reset() {
 	*x = NodeStatus{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[11]
+	mi := &file_meridian_v1_admin_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -911,7 +993,7 @@ func (x *NodeStatus) String() string {
 func (*NodeStatus) ProtoMessage() {}
 
 func (x *NodeStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[11]
+	mi := &file_meridian_v1_admin_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -924,7 +1006,7 @@ func (x *NodeStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeStatus.ProtoReflect.Descriptor instead.
 func (*NodeStatus) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{11}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *NodeStatus) GetNode() *Node {
@@ -992,7 +1074,7 @@ type NodeMemory struct {
 
 func (x *NodeMemory) Reset() {
 	*x = NodeMemory{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[12]
+	mi := &file_meridian_v1_admin_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1004,7 +1086,7 @@ func (x *NodeMemory) String() string {
 func (*NodeMemory) ProtoMessage() {}
 
 func (x *NodeMemory) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[12]
+	mi := &file_meridian_v1_admin_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1017,7 +1099,7 @@ func (x *NodeMemory) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeMemory.ProtoReflect.Descriptor instead.
 func (*NodeMemory) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{12}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *NodeMemory) GetRowsBytes() uint64 {
@@ -1085,7 +1167,7 @@ type SetNodeStandingRequest struct {
 
 func (x *SetNodeStandingRequest) Reset() {
 	*x = SetNodeStandingRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[13]
+	mi := &file_meridian_v1_admin_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1097,7 +1179,7 @@ func (x *SetNodeStandingRequest) String() string {
 func (*SetNodeStandingRequest) ProtoMessage() {}
 
 func (x *SetNodeStandingRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[13]
+	mi := &file_meridian_v1_admin_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1110,7 +1192,7 @@ func (x *SetNodeStandingRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetNodeStandingRequest.ProtoReflect.Descriptor instead.
 func (*SetNodeStandingRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{13}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *SetNodeStandingRequest) GetNode() uint64 {
@@ -1159,7 +1241,7 @@ type SetNodeStandingReply struct {
 
 func (x *SetNodeStandingReply) Reset() {
 	*x = SetNodeStandingReply{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[14]
+	mi := &file_meridian_v1_admin_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1171,7 +1253,7 @@ func (x *SetNodeStandingReply) String() string {
 func (*SetNodeStandingReply) ProtoMessage() {}
 
 func (x *SetNodeStandingReply) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[14]
+	mi := &file_meridian_v1_admin_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1184,7 +1266,7 @@ func (x *SetNodeStandingReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetNodeStandingReply.ProtoReflect.Descriptor instead.
 func (*SetNodeStandingReply) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{14}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *SetNodeStandingReply) GetStanding() NodeStanding {
@@ -1249,7 +1331,7 @@ type ReplaceNodeRequest struct {
 
 func (x *ReplaceNodeRequest) Reset() {
 	*x = ReplaceNodeRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[15]
+	mi := &file_meridian_v1_admin_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1261,7 +1343,7 @@ func (x *ReplaceNodeRequest) String() string {
 func (*ReplaceNodeRequest) ProtoMessage() {}
 
 func (x *ReplaceNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[15]
+	mi := &file_meridian_v1_admin_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1274,7 +1356,7 @@ func (x *ReplaceNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplaceNodeRequest.ProtoReflect.Descriptor instead.
 func (*ReplaceNodeRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{15}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *ReplaceNodeRequest) GetNode() uint64 {
@@ -1313,7 +1395,7 @@ type ReplaceNodeReply struct {
 
 func (x *ReplaceNodeReply) Reset() {
 	*x = ReplaceNodeReply{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[16]
+	mi := &file_meridian_v1_admin_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1325,7 +1407,7 @@ func (x *ReplaceNodeReply) String() string {
 func (*ReplaceNodeReply) ProtoMessage() {}
 
 func (x *ReplaceNodeReply) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[16]
+	mi := &file_meridian_v1_admin_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1338,7 +1420,7 @@ func (x *ReplaceNodeReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplaceNodeReply.ProtoReflect.Descriptor instead.
 func (*ReplaceNodeReply) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{16}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *ReplaceNodeReply) GetStanding() NodeStanding {
@@ -1396,7 +1478,7 @@ type NodeBlocker struct {
 
 func (x *NodeBlocker) Reset() {
 	*x = NodeBlocker{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[17]
+	mi := &file_meridian_v1_admin_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1408,7 +1490,7 @@ func (x *NodeBlocker) String() string {
 func (*NodeBlocker) ProtoMessage() {}
 
 func (x *NodeBlocker) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[17]
+	mi := &file_meridian_v1_admin_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1421,7 +1503,7 @@ func (x *NodeBlocker) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeBlocker.ProtoReflect.Descriptor instead.
 func (*NodeBlocker) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{17}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *NodeBlocker) GetPartition() uint64 {
@@ -1466,7 +1548,7 @@ type CreateKeyspaceRequest struct {
 
 func (x *CreateKeyspaceRequest) Reset() {
 	*x = CreateKeyspaceRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[18]
+	mi := &file_meridian_v1_admin_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1478,7 +1560,7 @@ func (x *CreateKeyspaceRequest) String() string {
 func (*CreateKeyspaceRequest) ProtoMessage() {}
 
 func (x *CreateKeyspaceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[18]
+	mi := &file_meridian_v1_admin_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1491,7 +1573,7 @@ func (x *CreateKeyspaceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateKeyspaceRequest.ProtoReflect.Descriptor instead.
 func (*CreateKeyspaceRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{18}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *CreateKeyspaceRequest) GetName() string {
@@ -1565,7 +1647,7 @@ type CreateKeyspaceReply struct {
 
 func (x *CreateKeyspaceReply) Reset() {
 	*x = CreateKeyspaceReply{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[19]
+	mi := &file_meridian_v1_admin_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1577,7 +1659,7 @@ func (x *CreateKeyspaceReply) String() string {
 func (*CreateKeyspaceReply) ProtoMessage() {}
 
 func (x *CreateKeyspaceReply) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[19]
+	mi := &file_meridian_v1_admin_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1590,7 +1672,7 @@ func (x *CreateKeyspaceReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateKeyspaceReply.ProtoReflect.Descriptor instead.
 func (*CreateKeyspaceReply) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{19}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *CreateKeyspaceReply) GetKeyspace() *Keyspace {
@@ -1632,7 +1714,7 @@ type SplitPartitionRequest struct {
 
 func (x *SplitPartitionRequest) Reset() {
 	*x = SplitPartitionRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[20]
+	mi := &file_meridian_v1_admin_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1644,7 +1726,7 @@ func (x *SplitPartitionRequest) String() string {
 func (*SplitPartitionRequest) ProtoMessage() {}
 
 func (x *SplitPartitionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[20]
+	mi := &file_meridian_v1_admin_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1657,7 +1739,7 @@ func (x *SplitPartitionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SplitPartitionRequest.ProtoReflect.Descriptor instead.
 func (*SplitPartitionRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{20}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *SplitPartitionRequest) GetKeyspace() string {
@@ -1694,7 +1776,7 @@ type SplitPartitionReply struct {
 
 func (x *SplitPartitionReply) Reset() {
 	*x = SplitPartitionReply{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[21]
+	mi := &file_meridian_v1_admin_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1706,7 +1788,7 @@ func (x *SplitPartitionReply) String() string {
 func (*SplitPartitionReply) ProtoMessage() {}
 
 func (x *SplitPartitionReply) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[21]
+	mi := &file_meridian_v1_admin_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1719,7 +1801,7 @@ func (x *SplitPartitionReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SplitPartitionReply.ProtoReflect.Descriptor instead.
 func (*SplitPartitionReply) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{21}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *SplitPartitionReply) GetPartition() uint64 {
@@ -1750,7 +1832,7 @@ type MergePartitionRequest struct {
 
 func (x *MergePartitionRequest) Reset() {
 	*x = MergePartitionRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[22]
+	mi := &file_meridian_v1_admin_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1762,7 +1844,7 @@ func (x *MergePartitionRequest) String() string {
 func (*MergePartitionRequest) ProtoMessage() {}
 
 func (x *MergePartitionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[22]
+	mi := &file_meridian_v1_admin_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1775,7 +1857,7 @@ func (x *MergePartitionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MergePartitionRequest.ProtoReflect.Descriptor instead.
 func (*MergePartitionRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{22}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *MergePartitionRequest) GetPartition() uint64 {
@@ -1805,7 +1887,7 @@ type MergePartitionReply struct {
 
 func (x *MergePartitionReply) Reset() {
 	*x = MergePartitionReply{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[23]
+	mi := &file_meridian_v1_admin_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1817,7 +1899,7 @@ func (x *MergePartitionReply) String() string {
 func (*MergePartitionReply) ProtoMessage() {}
 
 func (x *MergePartitionReply) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[23]
+	mi := &file_meridian_v1_admin_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1830,7 +1912,7 @@ func (x *MergePartitionReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MergePartitionReply.ProtoReflect.Descriptor instead.
 func (*MergePartitionReply) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{23}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *MergePartitionReply) GetPartition() uint64 {
@@ -1863,7 +1945,7 @@ type RecoverPartitionRequest struct {
 
 func (x *RecoverPartitionRequest) Reset() {
 	*x = RecoverPartitionRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[24]
+	mi := &file_meridian_v1_admin_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1875,7 +1957,7 @@ func (x *RecoverPartitionRequest) String() string {
 func (*RecoverPartitionRequest) ProtoMessage() {}
 
 func (x *RecoverPartitionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[24]
+	mi := &file_meridian_v1_admin_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1888,7 +1970,7 @@ func (x *RecoverPartitionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecoverPartitionRequest.ProtoReflect.Descriptor instead.
 func (*RecoverPartitionRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{24}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *RecoverPartitionRequest) GetPartition() uint64 {
@@ -1931,7 +2013,7 @@ type RecoverPartitionReply struct {
 
 func (x *RecoverPartitionReply) Reset() {
 	*x = RecoverPartitionReply{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[25]
+	mi := &file_meridian_v1_admin_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1943,7 +2025,7 @@ func (x *RecoverPartitionReply) String() string {
 func (*RecoverPartitionReply) ProtoMessage() {}
 
 func (x *RecoverPartitionReply) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[25]
+	mi := &file_meridian_v1_admin_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1956,7 +2038,7 @@ func (x *RecoverPartitionReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecoverPartitionReply.ProtoReflect.Descriptor instead.
 func (*RecoverPartitionReply) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{25}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *RecoverPartitionReply) GetRecovered() bool {
@@ -2018,7 +2100,7 @@ type SurveyedReplica struct {
 
 func (x *SurveyedReplica) Reset() {
 	*x = SurveyedReplica{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[26]
+	mi := &file_meridian_v1_admin_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2030,7 +2112,7 @@ func (x *SurveyedReplica) String() string {
 func (*SurveyedReplica) ProtoMessage() {}
 
 func (x *SurveyedReplica) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[26]
+	mi := &file_meridian_v1_admin_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2043,7 +2125,7 @@ func (x *SurveyedReplica) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SurveyedReplica.ProtoReflect.Descriptor instead.
 func (*SurveyedReplica) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{26}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *SurveyedReplica) GetReplica() uint64 {
@@ -2104,7 +2186,7 @@ type ListKeyspacesRequest struct {
 
 func (x *ListKeyspacesRequest) Reset() {
 	*x = ListKeyspacesRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[27]
+	mi := &file_meridian_v1_admin_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2116,7 +2198,7 @@ func (x *ListKeyspacesRequest) String() string {
 func (*ListKeyspacesRequest) ProtoMessage() {}
 
 func (x *ListKeyspacesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[27]
+	mi := &file_meridian_v1_admin_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2129,7 +2211,7 @@ func (x *ListKeyspacesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListKeyspacesRequest.ProtoReflect.Descriptor instead.
 func (*ListKeyspacesRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{27}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{28}
 }
 
 // The keyspaces.
@@ -2147,7 +2229,7 @@ type ListKeyspacesReply struct {
 
 func (x *ListKeyspacesReply) Reset() {
 	*x = ListKeyspacesReply{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[28]
+	mi := &file_meridian_v1_admin_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2159,7 +2241,7 @@ func (x *ListKeyspacesReply) String() string {
 func (*ListKeyspacesReply) ProtoMessage() {}
 
 func (x *ListKeyspacesReply) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[28]
+	mi := &file_meridian_v1_admin_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2172,7 +2254,7 @@ func (x *ListKeyspacesReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListKeyspacesReply.ProtoReflect.Descriptor instead.
 func (*ListKeyspacesReply) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{28}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *ListKeyspacesReply) GetKeyspaces() []*Keyspace {
@@ -2209,7 +2291,7 @@ type DroppedKeyspace struct {
 
 func (x *DroppedKeyspace) Reset() {
 	*x = DroppedKeyspace{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[29]
+	mi := &file_meridian_v1_admin_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2221,7 +2303,7 @@ func (x *DroppedKeyspace) String() string {
 func (*DroppedKeyspace) ProtoMessage() {}
 
 func (x *DroppedKeyspace) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[29]
+	mi := &file_meridian_v1_admin_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2234,7 +2316,7 @@ func (x *DroppedKeyspace) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DroppedKeyspace.ProtoReflect.Descriptor instead.
 func (*DroppedKeyspace) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{29}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *DroppedKeyspace) GetKeyspace() *Keyspace {
@@ -2262,7 +2344,7 @@ type GetKeyspaceRequest struct {
 
 func (x *GetKeyspaceRequest) Reset() {
 	*x = GetKeyspaceRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[30]
+	mi := &file_meridian_v1_admin_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2274,7 +2356,7 @@ func (x *GetKeyspaceRequest) String() string {
 func (*GetKeyspaceRequest) ProtoMessage() {}
 
 func (x *GetKeyspaceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[30]
+	mi := &file_meridian_v1_admin_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2287,7 +2369,7 @@ func (x *GetKeyspaceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetKeyspaceRequest.ProtoReflect.Descriptor instead.
 func (*GetKeyspaceRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{30}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *GetKeyspaceRequest) GetName() string {
@@ -2319,7 +2401,7 @@ type GetKeyspaceReply struct {
 
 func (x *GetKeyspaceReply) Reset() {
 	*x = GetKeyspaceReply{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[31]
+	mi := &file_meridian_v1_admin_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2331,7 +2413,7 @@ func (x *GetKeyspaceReply) String() string {
 func (*GetKeyspaceReply) ProtoMessage() {}
 
 func (x *GetKeyspaceReply) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[31]
+	mi := &file_meridian_v1_admin_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2344,7 +2426,7 @@ func (x *GetKeyspaceReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetKeyspaceReply.ProtoReflect.Descriptor instead.
 func (*GetKeyspaceReply) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{31}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *GetKeyspaceReply) GetKeyspace() *Keyspace {
@@ -2404,7 +2486,7 @@ type PartitionStatus struct {
 
 func (x *PartitionStatus) Reset() {
 	*x = PartitionStatus{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[32]
+	mi := &file_meridian_v1_admin_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2416,7 +2498,7 @@ func (x *PartitionStatus) String() string {
 func (*PartitionStatus) ProtoMessage() {}
 
 func (x *PartitionStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[32]
+	mi := &file_meridian_v1_admin_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2429,7 +2511,7 @@ func (x *PartitionStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PartitionStatus.ProtoReflect.Descriptor instead.
 func (*PartitionStatus) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{32}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *PartitionStatus) GetPartition() uint64 {
@@ -2477,7 +2559,7 @@ type PartitionLoad struct {
 
 func (x *PartitionLoad) Reset() {
 	*x = PartitionLoad{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[33]
+	mi := &file_meridian_v1_admin_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2489,7 +2571,7 @@ func (x *PartitionLoad) String() string {
 func (*PartitionLoad) ProtoMessage() {}
 
 func (x *PartitionLoad) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[33]
+	mi := &file_meridian_v1_admin_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2502,7 +2584,7 @@ func (x *PartitionLoad) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PartitionLoad.ProtoReflect.Descriptor instead.
 func (*PartitionLoad) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{33}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *PartitionLoad) GetBytes() uint64 {
@@ -2565,7 +2647,7 @@ type ExplainPartitionRequest struct {
 
 func (x *ExplainPartitionRequest) Reset() {
 	*x = ExplainPartitionRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[34]
+	mi := &file_meridian_v1_admin_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2577,7 +2659,7 @@ func (x *ExplainPartitionRequest) String() string {
 func (*ExplainPartitionRequest) ProtoMessage() {}
 
 func (x *ExplainPartitionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[34]
+	mi := &file_meridian_v1_admin_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2590,7 +2672,7 @@ func (x *ExplainPartitionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainPartitionRequest.ProtoReflect.Descriptor instead.
 func (*ExplainPartitionRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{34}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *ExplainPartitionRequest) GetPartition() uint64 {
@@ -2621,7 +2703,7 @@ type ExplainPartitionReply struct {
 
 func (x *ExplainPartitionReply) Reset() {
 	*x = ExplainPartitionReply{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[35]
+	mi := &file_meridian_v1_admin_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2633,7 +2715,7 @@ func (x *ExplainPartitionReply) String() string {
 func (*ExplainPartitionReply) ProtoMessage() {}
 
 func (x *ExplainPartitionReply) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[35]
+	mi := &file_meridian_v1_admin_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2646,7 +2728,7 @@ func (x *ExplainPartitionReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainPartitionReply.ProtoReflect.Descriptor instead.
 func (*ExplainPartitionReply) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{35}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *ExplainPartitionReply) GetPartition() *Partition {
@@ -2710,7 +2792,7 @@ type Decision struct {
 
 func (x *Decision) Reset() {
 	*x = Decision{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[36]
+	mi := &file_meridian_v1_admin_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2722,7 +2804,7 @@ func (x *Decision) String() string {
 func (*Decision) ProtoMessage() {}
 
 func (x *Decision) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[36]
+	mi := &file_meridian_v1_admin_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2735,7 +2817,7 @@ func (x *Decision) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Decision.ProtoReflect.Descriptor instead.
 func (*Decision) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{36}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *Decision) GetUnixMs() uint64 {
@@ -2784,7 +2866,7 @@ type DiagnoseRequest struct {
 
 func (x *DiagnoseRequest) Reset() {
 	*x = DiagnoseRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[37]
+	mi := &file_meridian_v1_admin_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2796,7 +2878,7 @@ func (x *DiagnoseRequest) String() string {
 func (*DiagnoseRequest) ProtoMessage() {}
 
 func (x *DiagnoseRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[37]
+	mi := &file_meridian_v1_admin_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2809,7 +2891,7 @@ func (x *DiagnoseRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiagnoseRequest.ProtoReflect.Descriptor instead.
 func (*DiagnoseRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{37}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *DiagnoseRequest) GetIfLost() []uint64 {
@@ -2853,7 +2935,7 @@ type DiagnoseReply struct {
 
 func (x *DiagnoseReply) Reset() {
 	*x = DiagnoseReply{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[38]
+	mi := &file_meridian_v1_admin_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2865,7 +2947,7 @@ func (x *DiagnoseReply) String() string {
 func (*DiagnoseReply) ProtoMessage() {}
 
 func (x *DiagnoseReply) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[38]
+	mi := &file_meridian_v1_admin_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2878,7 +2960,7 @@ func (x *DiagnoseReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiagnoseReply.ProtoReflect.Descriptor instead.
 func (*DiagnoseReply) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{38}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *DiagnoseReply) GetProblems() []string {
@@ -2984,7 +3066,7 @@ type Finding struct {
 
 func (x *Finding) Reset() {
 	*x = Finding{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[39]
+	mi := &file_meridian_v1_admin_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2996,7 +3078,7 @@ func (x *Finding) String() string {
 func (*Finding) ProtoMessage() {}
 
 func (x *Finding) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[39]
+	mi := &file_meridian_v1_admin_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3009,7 +3091,7 @@ func (x *Finding) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Finding.ProtoReflect.Descriptor instead.
 func (*Finding) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{39}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *Finding) GetKind() string {
@@ -3060,7 +3142,7 @@ type DropKeyspaceRequest struct {
 
 func (x *DropKeyspaceRequest) Reset() {
 	*x = DropKeyspaceRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[40]
+	mi := &file_meridian_v1_admin_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3072,7 +3154,7 @@ func (x *DropKeyspaceRequest) String() string {
 func (*DropKeyspaceRequest) ProtoMessage() {}
 
 func (x *DropKeyspaceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[40]
+	mi := &file_meridian_v1_admin_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3085,7 +3167,7 @@ func (x *DropKeyspaceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DropKeyspaceRequest.ProtoReflect.Descriptor instead.
 func (*DropKeyspaceRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{40}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *DropKeyspaceRequest) GetName() string {
@@ -3115,7 +3197,7 @@ type DropKeyspaceReply struct {
 
 func (x *DropKeyspaceReply) Reset() {
 	*x = DropKeyspaceReply{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[41]
+	mi := &file_meridian_v1_admin_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3127,7 +3209,7 @@ func (x *DropKeyspaceReply) String() string {
 func (*DropKeyspaceReply) ProtoMessage() {}
 
 func (x *DropKeyspaceReply) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[41]
+	mi := &file_meridian_v1_admin_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3140,7 +3222,7 @@ func (x *DropKeyspaceReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DropKeyspaceReply.ProtoReflect.Descriptor instead.
 func (*DropKeyspaceReply) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{41}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *DropKeyspaceReply) GetDropped() bool {
@@ -3168,7 +3250,7 @@ type PurgeKeyspaceRequest struct {
 
 func (x *PurgeKeyspaceRequest) Reset() {
 	*x = PurgeKeyspaceRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[42]
+	mi := &file_meridian_v1_admin_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3180,7 +3262,7 @@ func (x *PurgeKeyspaceRequest) String() string {
 func (*PurgeKeyspaceRequest) ProtoMessage() {}
 
 func (x *PurgeKeyspaceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[42]
+	mi := &file_meridian_v1_admin_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3193,7 +3275,7 @@ func (x *PurgeKeyspaceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PurgeKeyspaceRequest.ProtoReflect.Descriptor instead.
 func (*PurgeKeyspaceRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{42}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *PurgeKeyspaceRequest) GetName() string {
@@ -3214,7 +3296,7 @@ type PurgeKeyspaceReply struct {
 
 func (x *PurgeKeyspaceReply) Reset() {
 	*x = PurgeKeyspaceReply{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[43]
+	mi := &file_meridian_v1_admin_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3226,7 +3308,7 @@ func (x *PurgeKeyspaceReply) String() string {
 func (*PurgeKeyspaceReply) ProtoMessage() {}
 
 func (x *PurgeKeyspaceReply) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[43]
+	mi := &file_meridian_v1_admin_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3239,7 +3321,7 @@ func (x *PurgeKeyspaceReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PurgeKeyspaceReply.ProtoReflect.Descriptor instead.
 func (*PurgeKeyspaceReply) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{43}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *PurgeKeyspaceReply) GetPurged() uint32 {
@@ -3262,7 +3344,7 @@ type RestoreKeyspaceRequest struct {
 
 func (x *RestoreKeyspaceRequest) Reset() {
 	*x = RestoreKeyspaceRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[44]
+	mi := &file_meridian_v1_admin_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3274,7 +3356,7 @@ func (x *RestoreKeyspaceRequest) String() string {
 func (*RestoreKeyspaceRequest) ProtoMessage() {}
 
 func (x *RestoreKeyspaceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[44]
+	mi := &file_meridian_v1_admin_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3287,7 +3369,7 @@ func (x *RestoreKeyspaceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestoreKeyspaceRequest.ProtoReflect.Descriptor instead.
 func (*RestoreKeyspaceRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{44}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *RestoreKeyspaceRequest) GetName() string {
@@ -3315,7 +3397,7 @@ type RestoreKeyspaceReply struct {
 
 func (x *RestoreKeyspaceReply) Reset() {
 	*x = RestoreKeyspaceReply{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[45]
+	mi := &file_meridian_v1_admin_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3327,7 +3409,7 @@ func (x *RestoreKeyspaceReply) String() string {
 func (*RestoreKeyspaceReply) ProtoMessage() {}
 
 func (x *RestoreKeyspaceReply) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[45]
+	mi := &file_meridian_v1_admin_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3340,7 +3422,7 @@ func (x *RestoreKeyspaceReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestoreKeyspaceReply.ProtoReflect.Descriptor instead.
 func (*RestoreKeyspaceReply) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{45}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *RestoreKeyspaceReply) GetKeyspace() *Keyspace {
@@ -3369,7 +3451,7 @@ type User struct {
 
 func (x *User) Reset() {
 	*x = User{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[46]
+	mi := &file_meridian_v1_admin_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3381,7 +3463,7 @@ func (x *User) String() string {
 func (*User) ProtoMessage() {}
 
 func (x *User) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[46]
+	mi := &file_meridian_v1_admin_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3394,7 +3476,7 @@ func (x *User) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use User.ProtoReflect.Descriptor instead.
 func (*User) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{46}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *User) GetName() string {
@@ -3440,7 +3522,7 @@ type Grant struct {
 
 func (x *Grant) Reset() {
 	*x = Grant{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[47]
+	mi := &file_meridian_v1_admin_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3452,7 +3534,7 @@ func (x *Grant) String() string {
 func (*Grant) ProtoMessage() {}
 
 func (x *Grant) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[47]
+	mi := &file_meridian_v1_admin_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3465,7 +3547,7 @@ func (x *Grant) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Grant.ProtoReflect.Descriptor instead.
 func (*Grant) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{47}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *Grant) GetRight() Right {
@@ -3504,7 +3586,7 @@ type UserToken struct {
 
 func (x *UserToken) Reset() {
 	*x = UserToken{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[48]
+	mi := &file_meridian_v1_admin_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3516,7 +3598,7 @@ func (x *UserToken) String() string {
 func (*UserToken) ProtoMessage() {}
 
 func (x *UserToken) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[48]
+	mi := &file_meridian_v1_admin_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3529,7 +3611,7 @@ func (x *UserToken) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UserToken.ProtoReflect.Descriptor instead.
 func (*UserToken) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{48}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *UserToken) GetId() string {
@@ -3562,7 +3644,7 @@ type ListUsersRequest struct {
 
 func (x *ListUsersRequest) Reset() {
 	*x = ListUsersRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[49]
+	mi := &file_meridian_v1_admin_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3574,7 +3656,7 @@ func (x *ListUsersRequest) String() string {
 func (*ListUsersRequest) ProtoMessage() {}
 
 func (x *ListUsersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[49]
+	mi := &file_meridian_v1_admin_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3587,7 +3669,7 @@ func (x *ListUsersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListUsersRequest.ProtoReflect.Descriptor instead.
 func (*ListUsersRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{49}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{50}
 }
 
 // The users.
@@ -3605,7 +3687,7 @@ type ListUsersReply struct {
 
 func (x *ListUsersReply) Reset() {
 	*x = ListUsersReply{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[50]
+	mi := &file_meridian_v1_admin_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3617,7 +3699,7 @@ func (x *ListUsersReply) String() string {
 func (*ListUsersReply) ProtoMessage() {}
 
 func (x *ListUsersReply) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[50]
+	mi := &file_meridian_v1_admin_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3630,7 +3712,7 @@ func (x *ListUsersReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListUsersReply.ProtoReflect.Descriptor instead.
 func (*ListUsersReply) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{50}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *ListUsersReply) GetUsers() []*User {
@@ -3672,7 +3754,7 @@ type SetUserRequest struct {
 
 func (x *SetUserRequest) Reset() {
 	*x = SetUserRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[51]
+	mi := &file_meridian_v1_admin_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3684,7 +3766,7 @@ func (x *SetUserRequest) String() string {
 func (*SetUserRequest) ProtoMessage() {}
 
 func (x *SetUserRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[51]
+	mi := &file_meridian_v1_admin_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3697,7 +3779,7 @@ func (x *SetUserRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetUserRequest.ProtoReflect.Descriptor instead.
 func (*SetUserRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{51}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *SetUserRequest) GetName() string {
@@ -3741,7 +3823,7 @@ type SetUserReply struct {
 
 func (x *SetUserReply) Reset() {
 	*x = SetUserReply{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[52]
+	mi := &file_meridian_v1_admin_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3753,7 +3835,7 @@ func (x *SetUserReply) String() string {
 func (*SetUserReply) ProtoMessage() {}
 
 func (x *SetUserReply) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[52]
+	mi := &file_meridian_v1_admin_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3766,7 +3848,7 @@ func (x *SetUserReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetUserReply.ProtoReflect.Descriptor instead.
 func (*SetUserReply) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{52}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *SetUserReply) GetChanged() bool {
@@ -3796,7 +3878,7 @@ type AlterKeyspaceRequest struct {
 
 func (x *AlterKeyspaceRequest) Reset() {
 	*x = AlterKeyspaceRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[53]
+	mi := &file_meridian_v1_admin_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3808,7 +3890,7 @@ func (x *AlterKeyspaceRequest) String() string {
 func (*AlterKeyspaceRequest) ProtoMessage() {}
 
 func (x *AlterKeyspaceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[53]
+	mi := &file_meridian_v1_admin_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3821,7 +3903,7 @@ func (x *AlterKeyspaceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AlterKeyspaceRequest.ProtoReflect.Descriptor instead.
 func (*AlterKeyspaceRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{53}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *AlterKeyspaceRequest) GetName() string {
@@ -3849,7 +3931,7 @@ type AlterKeyspaceReply struct {
 
 func (x *AlterKeyspaceReply) Reset() {
 	*x = AlterKeyspaceReply{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[54]
+	mi := &file_meridian_v1_admin_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3861,7 +3943,7 @@ func (x *AlterKeyspaceReply) String() string {
 func (*AlterKeyspaceReply) ProtoMessage() {}
 
 func (x *AlterKeyspaceReply) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[54]
+	mi := &file_meridian_v1_admin_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3874,7 +3956,7 @@ func (x *AlterKeyspaceReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AlterKeyspaceReply.ProtoReflect.Descriptor instead.
 func (*AlterKeyspaceReply) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{54}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *AlterKeyspaceReply) GetKeyspace() *Keyspace {
@@ -3898,7 +3980,7 @@ type SetReplicasRequest struct {
 
 func (x *SetReplicasRequest) Reset() {
 	*x = SetReplicasRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[55]
+	mi := &file_meridian_v1_admin_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3910,7 +3992,7 @@ func (x *SetReplicasRequest) String() string {
 func (*SetReplicasRequest) ProtoMessage() {}
 
 func (x *SetReplicasRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[55]
+	mi := &file_meridian_v1_admin_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3923,7 +4005,7 @@ func (x *SetReplicasRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetReplicasRequest.ProtoReflect.Descriptor instead.
 func (*SetReplicasRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{55}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *SetReplicasRequest) GetName() string {
@@ -3954,7 +4036,7 @@ type SetLeaderZonesRequest struct {
 
 func (x *SetLeaderZonesRequest) Reset() {
 	*x = SetLeaderZonesRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[56]
+	mi := &file_meridian_v1_admin_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3966,7 +4048,7 @@ func (x *SetLeaderZonesRequest) String() string {
 func (*SetLeaderZonesRequest) ProtoMessage() {}
 
 func (x *SetLeaderZonesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[56]
+	mi := &file_meridian_v1_admin_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3979,7 +4061,7 @@ func (x *SetLeaderZonesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetLeaderZonesRequest.ProtoReflect.Descriptor instead.
 func (*SetLeaderZonesRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{56}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *SetLeaderZonesRequest) GetName() string {
@@ -4009,7 +4091,7 @@ type SetLeaderZonesReply struct {
 
 func (x *SetLeaderZonesReply) Reset() {
 	*x = SetLeaderZonesReply{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[57]
+	mi := &file_meridian_v1_admin_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4021,7 +4103,7 @@ func (x *SetLeaderZonesReply) String() string {
 func (*SetLeaderZonesReply) ProtoMessage() {}
 
 func (x *SetLeaderZonesReply) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[57]
+	mi := &file_meridian_v1_admin_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4034,7 +4116,7 @@ func (x *SetLeaderZonesReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetLeaderZonesReply.ProtoReflect.Descriptor instead.
 func (*SetLeaderZonesReply) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{57}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *SetLeaderZonesReply) GetKeyspace() *Keyspace {
@@ -4064,7 +4146,7 @@ type SetReplicasReply struct {
 
 func (x *SetReplicasReply) Reset() {
 	*x = SetReplicasReply{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[58]
+	mi := &file_meridian_v1_admin_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4076,7 +4158,7 @@ func (x *SetReplicasReply) String() string {
 func (*SetReplicasReply) ProtoMessage() {}
 
 func (x *SetReplicasReply) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[58]
+	mi := &file_meridian_v1_admin_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4089,7 +4171,7 @@ func (x *SetReplicasReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetReplicasReply.ProtoReflect.Descriptor instead.
 func (*SetReplicasReply) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{58}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *SetReplicasReply) GetKeyspace() *Keyspace {
@@ -4125,7 +4207,7 @@ type SetQuotaRequest struct {
 
 func (x *SetQuotaRequest) Reset() {
 	*x = SetQuotaRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[59]
+	mi := &file_meridian_v1_admin_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4137,7 +4219,7 @@ func (x *SetQuotaRequest) String() string {
 func (*SetQuotaRequest) ProtoMessage() {}
 
 func (x *SetQuotaRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[59]
+	mi := &file_meridian_v1_admin_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4150,7 +4232,7 @@ func (x *SetQuotaRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetQuotaRequest.ProtoReflect.Descriptor instead.
 func (*SetQuotaRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{59}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *SetQuotaRequest) GetKeyspace() string {
@@ -4199,7 +4281,7 @@ type SetQuotaReply struct {
 
 func (x *SetQuotaReply) Reset() {
 	*x = SetQuotaReply{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[60]
+	mi := &file_meridian_v1_admin_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4211,7 +4293,7 @@ func (x *SetQuotaReply) String() string {
 func (*SetQuotaReply) ProtoMessage() {}
 
 func (x *SetQuotaReply) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[60]
+	mi := &file_meridian_v1_admin_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4224,7 +4306,7 @@ func (x *SetQuotaReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetQuotaReply.ProtoReflect.Descriptor instead.
 func (*SetQuotaReply) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{60}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *SetQuotaReply) GetQuota() *Quota {
@@ -4243,7 +4325,7 @@ type ListQuotasRequest struct {
 
 func (x *ListQuotasRequest) Reset() {
 	*x = ListQuotasRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[61]
+	mi := &file_meridian_v1_admin_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4255,7 +4337,7 @@ func (x *ListQuotasRequest) String() string {
 func (*ListQuotasRequest) ProtoMessage() {}
 
 func (x *ListQuotasRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[61]
+	mi := &file_meridian_v1_admin_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4268,7 +4350,7 @@ func (x *ListQuotasRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListQuotasRequest.ProtoReflect.Descriptor instead.
 func (*ListQuotasRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{61}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{62}
 }
 
 // The quotas.
@@ -4282,7 +4364,7 @@ type ListQuotasReply struct {
 
 func (x *ListQuotasReply) Reset() {
 	*x = ListQuotasReply{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[62]
+	mi := &file_meridian_v1_admin_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4294,7 +4376,7 @@ func (x *ListQuotasReply) String() string {
 func (*ListQuotasReply) ProtoMessage() {}
 
 func (x *ListQuotasReply) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[62]
+	mi := &file_meridian_v1_admin_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4307,7 +4389,7 @@ func (x *ListQuotasReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListQuotasReply.ProtoReflect.Descriptor instead.
 func (*ListQuotasReply) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{62}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *ListQuotasReply) GetQuotas() []*Quota {
@@ -4342,7 +4424,7 @@ type Quota struct {
 
 func (x *Quota) Reset() {
 	*x = Quota{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[63]
+	mi := &file_meridian_v1_admin_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4354,7 +4436,7 @@ func (x *Quota) String() string {
 func (*Quota) ProtoMessage() {}
 
 func (x *Quota) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[63]
+	mi := &file_meridian_v1_admin_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4367,7 +4449,7 @@ func (x *Quota) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Quota.ProtoReflect.Descriptor instead.
 func (*Quota) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{63}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *Quota) GetKeyspace() string {
@@ -4439,7 +4521,7 @@ type RecoverClusterRequest struct {
 
 func (x *RecoverClusterRequest) Reset() {
 	*x = RecoverClusterRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[64]
+	mi := &file_meridian_v1_admin_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4451,7 +4533,7 @@ func (x *RecoverClusterRequest) String() string {
 func (*RecoverClusterRequest) ProtoMessage() {}
 
 func (x *RecoverClusterRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[64]
+	mi := &file_meridian_v1_admin_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4464,7 +4546,7 @@ func (x *RecoverClusterRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecoverClusterRequest.ProtoReflect.Descriptor instead.
 func (*RecoverClusterRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{64}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *RecoverClusterRequest) GetAcceptDataLoss() bool {
@@ -4506,7 +4588,7 @@ type RecoverClusterReply struct {
 
 func (x *RecoverClusterReply) Reset() {
 	*x = RecoverClusterReply{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[65]
+	mi := &file_meridian_v1_admin_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4518,7 +4600,7 @@ func (x *RecoverClusterReply) String() string {
 func (*RecoverClusterReply) ProtoMessage() {}
 
 func (x *RecoverClusterReply) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[65]
+	mi := &file_meridian_v1_admin_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4531,7 +4613,7 @@ func (x *RecoverClusterReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecoverClusterReply.ProtoReflect.Descriptor instead.
 func (*RecoverClusterReply) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{65}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *RecoverClusterReply) GetRecovered() bool {
@@ -4605,7 +4687,7 @@ type KeptKeyspace struct {
 
 func (x *KeptKeyspace) Reset() {
 	*x = KeptKeyspace{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[66]
+	mi := &file_meridian_v1_admin_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4617,7 +4699,7 @@ func (x *KeptKeyspace) String() string {
 func (*KeptKeyspace) ProtoMessage() {}
 
 func (x *KeptKeyspace) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[66]
+	mi := &file_meridian_v1_admin_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4630,7 +4712,7 @@ func (x *KeptKeyspace) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeptKeyspace.ProtoReflect.Descriptor instead.
 func (*KeptKeyspace) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{66}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{67}
 }
 
 func (x *KeptKeyspace) GetName() string {
@@ -4665,7 +4747,7 @@ type AdvanceEtcdRequest struct {
 
 func (x *AdvanceEtcdRequest) Reset() {
 	*x = AdvanceEtcdRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[67]
+	mi := &file_meridian_v1_admin_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4677,7 +4759,7 @@ func (x *AdvanceEtcdRequest) String() string {
 func (*AdvanceEtcdRequest) ProtoMessage() {}
 
 func (x *AdvanceEtcdRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[67]
+	mi := &file_meridian_v1_admin_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4690,7 +4772,7 @@ func (x *AdvanceEtcdRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AdvanceEtcdRequest.ProtoReflect.Descriptor instead.
 func (*AdvanceEtcdRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{67}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{68}
 }
 
 func (x *AdvanceEtcdRequest) GetRevision() uint64 {
@@ -4711,7 +4793,7 @@ type AdvanceEtcdReply struct {
 
 func (x *AdvanceEtcdReply) Reset() {
 	*x = AdvanceEtcdReply{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[68]
+	mi := &file_meridian_v1_admin_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4723,7 +4805,7 @@ func (x *AdvanceEtcdReply) String() string {
 func (*AdvanceEtcdReply) ProtoMessage() {}
 
 func (x *AdvanceEtcdReply) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[68]
+	mi := &file_meridian_v1_admin_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4736,7 +4818,7 @@ func (x *AdvanceEtcdReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AdvanceEtcdReply.ProtoReflect.Descriptor instead.
 func (*AdvanceEtcdReply) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{68}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{69}
 }
 
 func (x *AdvanceEtcdReply) GetRevision() uint64 {
@@ -4759,7 +4841,7 @@ type AdvanceEtcdStoreRequest struct {
 
 func (x *AdvanceEtcdStoreRequest) Reset() {
 	*x = AdvanceEtcdStoreRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[69]
+	mi := &file_meridian_v1_admin_proto_msgTypes[70]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4771,7 +4853,7 @@ func (x *AdvanceEtcdStoreRequest) String() string {
 func (*AdvanceEtcdStoreRequest) ProtoMessage() {}
 
 func (x *AdvanceEtcdStoreRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[69]
+	mi := &file_meridian_v1_admin_proto_msgTypes[70]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4784,7 +4866,7 @@ func (x *AdvanceEtcdStoreRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AdvanceEtcdStoreRequest.ProtoReflect.Descriptor instead.
 func (*AdvanceEtcdStoreRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{69}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{70}
 }
 
 func (x *AdvanceEtcdStoreRequest) GetKeyspace() string {
@@ -4823,7 +4905,7 @@ type ImportEtcdRequest struct {
 
 func (x *ImportEtcdRequest) Reset() {
 	*x = ImportEtcdRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[70]
+	mi := &file_meridian_v1_admin_proto_msgTypes[71]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4835,7 +4917,7 @@ func (x *ImportEtcdRequest) String() string {
 func (*ImportEtcdRequest) ProtoMessage() {}
 
 func (x *ImportEtcdRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[70]
+	mi := &file_meridian_v1_admin_proto_msgTypes[71]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4848,7 +4930,7 @@ func (x *ImportEtcdRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ImportEtcdRequest.ProtoReflect.Descriptor instead.
 func (*ImportEtcdRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{70}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{71}
 }
 
 func (x *ImportEtcdRequest) GetKeyspace() string {
@@ -4906,7 +4988,7 @@ type ImportEtcdBegin struct {
 
 func (x *ImportEtcdBegin) Reset() {
 	*x = ImportEtcdBegin{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[71]
+	mi := &file_meridian_v1_admin_proto_msgTypes[72]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4918,7 +5000,7 @@ func (x *ImportEtcdBegin) String() string {
 func (*ImportEtcdBegin) ProtoMessage() {}
 
 func (x *ImportEtcdBegin) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[71]
+	mi := &file_meridian_v1_admin_proto_msgTypes[72]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4931,7 +5013,7 @@ func (x *ImportEtcdBegin) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ImportEtcdBegin.ProtoReflect.Descriptor instead.
 func (*ImportEtcdBegin) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{71}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{72}
 }
 
 func (x *ImportEtcdBegin) GetEndpoints() string {
@@ -4963,7 +5045,7 @@ type ImportEtcdBatch struct {
 
 func (x *ImportEtcdBatch) Reset() {
 	*x = ImportEtcdBatch{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[72]
+	mi := &file_meridian_v1_admin_proto_msgTypes[73]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4975,7 +5057,7 @@ func (x *ImportEtcdBatch) String() string {
 func (*ImportEtcdBatch) ProtoMessage() {}
 
 func (x *ImportEtcdBatch) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[72]
+	mi := &file_meridian_v1_admin_proto_msgTypes[73]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4988,7 +5070,7 @@ func (x *ImportEtcdBatch) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ImportEtcdBatch.ProtoReflect.Descriptor instead.
 func (*ImportEtcdBatch) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{72}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{73}
 }
 
 func (x *ImportEtcdBatch) GetKeys() []*ImportEtcdKey {
@@ -5033,7 +5115,7 @@ type ImportEtcdKey struct {
 
 func (x *ImportEtcdKey) Reset() {
 	*x = ImportEtcdKey{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[73]
+	mi := &file_meridian_v1_admin_proto_msgTypes[74]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5045,7 +5127,7 @@ func (x *ImportEtcdKey) String() string {
 func (*ImportEtcdKey) ProtoMessage() {}
 
 func (x *ImportEtcdKey) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[73]
+	mi := &file_meridian_v1_admin_proto_msgTypes[74]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5058,7 +5140,7 @@ func (x *ImportEtcdKey) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ImportEtcdKey.ProtoReflect.Descriptor instead.
 func (*ImportEtcdKey) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{73}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{74}
 }
 
 func (x *ImportEtcdKey) GetKey() []byte {
@@ -5118,7 +5200,7 @@ type ImportEtcdLeases struct {
 
 func (x *ImportEtcdLeases) Reset() {
 	*x = ImportEtcdLeases{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[74]
+	mi := &file_meridian_v1_admin_proto_msgTypes[75]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5130,7 +5212,7 @@ func (x *ImportEtcdLeases) String() string {
 func (*ImportEtcdLeases) ProtoMessage() {}
 
 func (x *ImportEtcdLeases) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[74]
+	mi := &file_meridian_v1_admin_proto_msgTypes[75]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5143,7 +5225,7 @@ func (x *ImportEtcdLeases) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ImportEtcdLeases.ProtoReflect.Descriptor instead.
 func (*ImportEtcdLeases) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{74}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{75}
 }
 
 func (x *ImportEtcdLeases) GetFirst() int64 {
@@ -5186,7 +5268,7 @@ type ImportEtcdReply struct {
 
 func (x *ImportEtcdReply) Reset() {
 	*x = ImportEtcdReply{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[75]
+	mi := &file_meridian_v1_admin_proto_msgTypes[76]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5198,7 +5280,7 @@ func (x *ImportEtcdReply) String() string {
 func (*ImportEtcdReply) ProtoMessage() {}
 
 func (x *ImportEtcdReply) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[75]
+	mi := &file_meridian_v1_admin_proto_msgTypes[76]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5211,7 +5293,7 @@ func (x *ImportEtcdReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ImportEtcdReply.ProtoReflect.Descriptor instead.
 func (*ImportEtcdReply) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{75}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{76}
 }
 
 func (x *ImportEtcdReply) GetIsApplied() bool {
@@ -5258,7 +5340,7 @@ type ListEtcdStoresRequest struct {
 
 func (x *ListEtcdStoresRequest) Reset() {
 	*x = ListEtcdStoresRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[76]
+	mi := &file_meridian_v1_admin_proto_msgTypes[77]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5270,7 +5352,7 @@ func (x *ListEtcdStoresRequest) String() string {
 func (*ListEtcdStoresRequest) ProtoMessage() {}
 
 func (x *ListEtcdStoresRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[76]
+	mi := &file_meridian_v1_admin_proto_msgTypes[77]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5283,7 +5365,7 @@ func (x *ListEtcdStoresRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListEtcdStoresRequest.ProtoReflect.Descriptor instead.
 func (*ListEtcdStoresRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{76}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{77}
 }
 
 // The stores of etcd's API.
@@ -5297,7 +5379,7 @@ type ListEtcdStoresReply struct {
 
 func (x *ListEtcdStoresReply) Reset() {
 	*x = ListEtcdStoresReply{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[77]
+	mi := &file_meridian_v1_admin_proto_msgTypes[78]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5309,7 +5391,7 @@ func (x *ListEtcdStoresReply) String() string {
 func (*ListEtcdStoresReply) ProtoMessage() {}
 
 func (x *ListEtcdStoresReply) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[77]
+	mi := &file_meridian_v1_admin_proto_msgTypes[78]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5322,7 +5404,7 @@ func (x *ListEtcdStoresReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListEtcdStoresReply.ProtoReflect.Descriptor instead.
 func (*ListEtcdStoresReply) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{77}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{78}
 }
 
 func (x *ListEtcdStoresReply) GetStores() []*EtcdStore {
@@ -5349,7 +5431,7 @@ type EtcdStore struct {
 
 func (x *EtcdStore) Reset() {
 	*x = EtcdStore{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[78]
+	mi := &file_meridian_v1_admin_proto_msgTypes[79]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5361,7 +5443,7 @@ func (x *EtcdStore) String() string {
 func (*EtcdStore) ProtoMessage() {}
 
 func (x *EtcdStore) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[78]
+	mi := &file_meridian_v1_admin_proto_msgTypes[79]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5374,7 +5456,7 @@ func (x *EtcdStore) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EtcdStore.ProtoReflect.Descriptor instead.
 func (*EtcdStore) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{78}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{79}
 }
 
 func (x *EtcdStore) GetKeyspace() string {
@@ -5434,7 +5516,7 @@ type EtcdFigures struct {
 
 func (x *EtcdFigures) Reset() {
 	*x = EtcdFigures{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[79]
+	mi := &file_meridian_v1_admin_proto_msgTypes[80]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5446,7 +5528,7 @@ func (x *EtcdFigures) String() string {
 func (*EtcdFigures) ProtoMessage() {}
 
 func (x *EtcdFigures) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[79]
+	mi := &file_meridian_v1_admin_proto_msgTypes[80]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5459,7 +5541,7 @@ func (x *EtcdFigures) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EtcdFigures.ProtoReflect.Descriptor instead.
 func (*EtcdFigures) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{79}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{80}
 }
 
 func (x *EtcdFigures) GetLeader() uint64 {
@@ -5549,7 +5631,7 @@ type EtcdUser struct {
 
 func (x *EtcdUser) Reset() {
 	*x = EtcdUser{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[80]
+	mi := &file_meridian_v1_admin_proto_msgTypes[81]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5561,7 +5643,7 @@ func (x *EtcdUser) String() string {
 func (*EtcdUser) ProtoMessage() {}
 
 func (x *EtcdUser) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[80]
+	mi := &file_meridian_v1_admin_proto_msgTypes[81]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5574,7 +5656,7 @@ func (x *EtcdUser) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EtcdUser.ProtoReflect.Descriptor instead.
 func (*EtcdUser) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{80}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{81}
 }
 
 func (x *EtcdUser) GetKeyspace() string {
@@ -5609,7 +5691,7 @@ type CommonNames struct {
 
 func (x *CommonNames) Reset() {
 	*x = CommonNames{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[81]
+	mi := &file_meridian_v1_admin_proto_msgTypes[82]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5621,7 +5703,7 @@ func (x *CommonNames) String() string {
 func (*CommonNames) ProtoMessage() {}
 
 func (x *CommonNames) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[81]
+	mi := &file_meridian_v1_admin_proto_msgTypes[82]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5634,7 +5716,7 @@ func (x *CommonNames) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommonNames.ProtoReflect.Descriptor instead.
 func (*CommonNames) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{81}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{82}
 }
 
 func (x *CommonNames) GetNames() []string {
@@ -5657,7 +5739,7 @@ type SetEtcdUserRequest struct {
 
 func (x *SetEtcdUserRequest) Reset() {
 	*x = SetEtcdUserRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[82]
+	mi := &file_meridian_v1_admin_proto_msgTypes[83]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5669,7 +5751,7 @@ func (x *SetEtcdUserRequest) String() string {
 func (*SetEtcdUserRequest) ProtoMessage() {}
 
 func (x *SetEtcdUserRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[82]
+	mi := &file_meridian_v1_admin_proto_msgTypes[83]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5682,7 +5764,7 @@ func (x *SetEtcdUserRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetEtcdUserRequest.ProtoReflect.Descriptor instead.
 func (*SetEtcdUserRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{82}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{83}
 }
 
 func (x *SetEtcdUserRequest) GetChange() *SetUserRequest {
@@ -5714,7 +5796,7 @@ type EtcdRole struct {
 
 func (x *EtcdRole) Reset() {
 	*x = EtcdRole{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[83]
+	mi := &file_meridian_v1_admin_proto_msgTypes[84]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5726,7 +5808,7 @@ func (x *EtcdRole) String() string {
 func (*EtcdRole) ProtoMessage() {}
 
 func (x *EtcdRole) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[83]
+	mi := &file_meridian_v1_admin_proto_msgTypes[84]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5739,7 +5821,7 @@ func (x *EtcdRole) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EtcdRole.ProtoReflect.Descriptor instead.
 func (*EtcdRole) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{83}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{84}
 }
 
 func (x *EtcdRole) GetPermissions() []*EtcdPermission {
@@ -5780,7 +5862,7 @@ type EtcdPermission struct {
 
 func (x *EtcdPermission) Reset() {
 	*x = EtcdPermission{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[84]
+	mi := &file_meridian_v1_admin_proto_msgTypes[85]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5792,7 +5874,7 @@ func (x *EtcdPermission) String() string {
 func (*EtcdPermission) ProtoMessage() {}
 
 func (x *EtcdPermission) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[84]
+	mi := &file_meridian_v1_admin_proto_msgTypes[85]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5805,7 +5887,7 @@ func (x *EtcdPermission) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EtcdPermission.ProtoReflect.Descriptor instead.
 func (*EtcdPermission) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{84}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{85}
 }
 
 func (x *EtcdPermission) GetRight() Right {
@@ -5852,7 +5934,7 @@ type SetEtcdRoleRequest struct {
 
 func (x *SetEtcdRoleRequest) Reset() {
 	*x = SetEtcdRoleRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[85]
+	mi := &file_meridian_v1_admin_proto_msgTypes[86]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5864,7 +5946,7 @@ func (x *SetEtcdRoleRequest) String() string {
 func (*SetEtcdRoleRequest) ProtoMessage() {}
 
 func (x *SetEtcdRoleRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[85]
+	mi := &file_meridian_v1_admin_proto_msgTypes[86]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5877,7 +5959,7 @@ func (x *SetEtcdRoleRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetEtcdRoleRequest.ProtoReflect.Descriptor instead.
 func (*SetEtcdRoleRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{85}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{86}
 }
 
 func (x *SetEtcdRoleRequest) GetName() string {
@@ -5922,7 +6004,7 @@ type BackupTarget struct {
 
 func (x *BackupTarget) Reset() {
 	*x = BackupTarget{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[86]
+	mi := &file_meridian_v1_admin_proto_msgTypes[87]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5934,7 +6016,7 @@ func (x *BackupTarget) String() string {
 func (*BackupTarget) ProtoMessage() {}
 
 func (x *BackupTarget) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[86]
+	mi := &file_meridian_v1_admin_proto_msgTypes[87]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5947,7 +6029,7 @@ func (x *BackupTarget) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BackupTarget.ProtoReflect.Descriptor instead.
 func (*BackupTarget) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{86}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{87}
 }
 
 func (x *BackupTarget) GetTarget() string {
@@ -6015,7 +6097,7 @@ type ReportBackupRequest struct {
 
 func (x *ReportBackupRequest) Reset() {
 	*x = ReportBackupRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[87]
+	mi := &file_meridian_v1_admin_proto_msgTypes[88]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6027,7 +6109,7 @@ func (x *ReportBackupRequest) String() string {
 func (*ReportBackupRequest) ProtoMessage() {}
 
 func (x *ReportBackupRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[87]
+	mi := &file_meridian_v1_admin_proto_msgTypes[88]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6040,7 +6122,7 @@ func (x *ReportBackupRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportBackupRequest.ProtoReflect.Descriptor instead.
 func (*ReportBackupRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{87}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{88}
 }
 
 func (x *ReportBackupRequest) GetTarget() string {
@@ -6103,7 +6185,7 @@ type ReportBackupReply struct {
 
 func (x *ReportBackupReply) Reset() {
 	*x = ReportBackupReply{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[88]
+	mi := &file_meridian_v1_admin_proto_msgTypes[89]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6115,7 +6197,7 @@ func (x *ReportBackupReply) String() string {
 func (*ReportBackupReply) ProtoMessage() {}
 
 func (x *ReportBackupReply) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[88]
+	mi := &file_meridian_v1_admin_proto_msgTypes[89]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6128,7 +6210,7 @@ func (x *ReportBackupReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportBackupReply.ProtoReflect.Descriptor instead.
 func (*ReportBackupReply) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{88}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{89}
 }
 
 func (x *ReportBackupReply) GetChanged() bool {
@@ -6153,7 +6235,7 @@ type KeyspacePart struct {
 
 func (x *KeyspacePart) Reset() {
 	*x = KeyspacePart{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[89]
+	mi := &file_meridian_v1_admin_proto_msgTypes[90]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6165,7 +6247,7 @@ func (x *KeyspacePart) String() string {
 func (*KeyspacePart) ProtoMessage() {}
 
 func (x *KeyspacePart) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[89]
+	mi := &file_meridian_v1_admin_proto_msgTypes[90]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6178,7 +6260,7 @@ func (x *KeyspacePart) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyspacePart.ProtoReflect.Descriptor instead.
 func (*KeyspacePart) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{89}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{90}
 }
 
 func (x *KeyspacePart) GetStart() []byte {
@@ -6220,7 +6302,7 @@ type IncompleteKeyspace struct {
 
 func (x *IncompleteKeyspace) Reset() {
 	*x = IncompleteKeyspace{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[90]
+	mi := &file_meridian_v1_admin_proto_msgTypes[91]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6232,7 +6314,7 @@ func (x *IncompleteKeyspace) String() string {
 func (*IncompleteKeyspace) ProtoMessage() {}
 
 func (x *IncompleteKeyspace) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[90]
+	mi := &file_meridian_v1_admin_proto_msgTypes[91]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6245,7 +6327,7 @@ func (x *IncompleteKeyspace) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use IncompleteKeyspace.ProtoReflect.Descriptor instead.
 func (*IncompleteKeyspace) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{90}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{91}
 }
 
 func (x *IncompleteKeyspace) GetName() string {
@@ -6295,7 +6377,7 @@ type ReportRestoreRequest struct {
 
 func (x *ReportRestoreRequest) Reset() {
 	*x = ReportRestoreRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[91]
+	mi := &file_meridian_v1_admin_proto_msgTypes[92]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6307,7 +6389,7 @@ func (x *ReportRestoreRequest) String() string {
 func (*ReportRestoreRequest) ProtoMessage() {}
 
 func (x *ReportRestoreRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[91]
+	mi := &file_meridian_v1_admin_proto_msgTypes[92]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6320,7 +6402,7 @@ func (x *ReportRestoreRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportRestoreRequest.ProtoReflect.Descriptor instead.
 func (*ReportRestoreRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{91}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{92}
 }
 
 func (x *ReportRestoreRequest) GetKeyspace() string {
@@ -6377,7 +6459,7 @@ type RestoreBegin struct {
 
 func (x *RestoreBegin) Reset() {
 	*x = RestoreBegin{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[92]
+	mi := &file_meridian_v1_admin_proto_msgTypes[93]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6389,7 +6471,7 @@ func (x *RestoreBegin) String() string {
 func (*RestoreBegin) ProtoMessage() {}
 
 func (x *RestoreBegin) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[92]
+	mi := &file_meridian_v1_admin_proto_msgTypes[93]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6402,7 +6484,7 @@ func (x *RestoreBegin) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestoreBegin.ProtoReflect.Descriptor instead.
 func (*RestoreBegin) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{92}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{93}
 }
 
 func (x *RestoreBegin) GetTarget() string {
@@ -6453,7 +6535,7 @@ type RestoreEnd struct {
 
 func (x *RestoreEnd) Reset() {
 	*x = RestoreEnd{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[93]
+	mi := &file_meridian_v1_admin_proto_msgTypes[94]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6465,7 +6547,7 @@ func (x *RestoreEnd) String() string {
 func (*RestoreEnd) ProtoMessage() {}
 
 func (x *RestoreEnd) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[93]
+	mi := &file_meridian_v1_admin_proto_msgTypes[94]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6478,7 +6560,7 @@ func (x *RestoreEnd) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestoreEnd.ProtoReflect.Descriptor instead.
 func (*RestoreEnd) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{93}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{94}
 }
 
 func (x *RestoreEnd) GetUnixMs() uint64 {
@@ -6506,7 +6588,7 @@ type ReportRestoreReply struct {
 
 func (x *ReportRestoreReply) Reset() {
 	*x = ReportRestoreReply{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[94]
+	mi := &file_meridian_v1_admin_proto_msgTypes[95]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6518,7 +6600,7 @@ func (x *ReportRestoreReply) String() string {
 func (*ReportRestoreReply) ProtoMessage() {}
 
 func (x *ReportRestoreReply) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[94]
+	mi := &file_meridian_v1_admin_proto_msgTypes[95]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6531,7 +6613,7 @@ func (x *ReportRestoreReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportRestoreReply.ProtoReflect.Descriptor instead.
 func (*ReportRestoreReply) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{94}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{95}
 }
 
 func (x *ReportRestoreReply) GetChanged() bool {
@@ -6554,7 +6636,7 @@ type VerifyClusterRequest struct {
 
 func (x *VerifyClusterRequest) Reset() {
 	*x = VerifyClusterRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[95]
+	mi := &file_meridian_v1_admin_proto_msgTypes[96]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6566,7 +6648,7 @@ func (x *VerifyClusterRequest) String() string {
 func (*VerifyClusterRequest) ProtoMessage() {}
 
 func (x *VerifyClusterRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[95]
+	mi := &file_meridian_v1_admin_proto_msgTypes[96]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6579,7 +6661,7 @@ func (x *VerifyClusterRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VerifyClusterRequest.ProtoReflect.Descriptor instead.
 func (*VerifyClusterRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{95}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{96}
 }
 
 func (x *VerifyClusterRequest) GetRun() uint64 {
@@ -6607,7 +6689,7 @@ type VerifyClusterReply struct {
 
 func (x *VerifyClusterReply) Reset() {
 	*x = VerifyClusterReply{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[96]
+	mi := &file_meridian_v1_admin_proto_msgTypes[97]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6619,7 +6701,7 @@ func (x *VerifyClusterReply) String() string {
 func (*VerifyClusterReply) ProtoMessage() {}
 
 func (x *VerifyClusterReply) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[96]
+	mi := &file_meridian_v1_admin_proto_msgTypes[97]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6632,7 +6714,7 @@ func (x *VerifyClusterReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VerifyClusterReply.ProtoReflect.Descriptor instead.
 func (*VerifyClusterReply) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{96}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{97}
 }
 
 func (x *VerifyClusterReply) GetNodes() []*VerifiedNode {
@@ -6667,7 +6749,7 @@ type VerifiedNode struct {
 
 func (x *VerifiedNode) Reset() {
 	*x = VerifiedNode{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[97]
+	mi := &file_meridian_v1_admin_proto_msgTypes[98]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6679,7 +6761,7 @@ func (x *VerifiedNode) String() string {
 func (*VerifiedNode) ProtoMessage() {}
 
 func (x *VerifiedNode) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[97]
+	mi := &file_meridian_v1_admin_proto_msgTypes[98]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6692,7 +6774,7 @@ func (x *VerifiedNode) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VerifiedNode.ProtoReflect.Descriptor instead.
 func (*VerifiedNode) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{97}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{98}
 }
 
 func (x *VerifiedNode) GetNode() uint64 {
@@ -6766,7 +6848,7 @@ type Damage struct {
 
 func (x *Damage) Reset() {
 	*x = Damage{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[98]
+	mi := &file_meridian_v1_admin_proto_msgTypes[99]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6778,7 +6860,7 @@ func (x *Damage) String() string {
 func (*Damage) ProtoMessage() {}
 
 func (x *Damage) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[98]
+	mi := &file_meridian_v1_admin_proto_msgTypes[99]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6791,7 +6873,7 @@ func (x *Damage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Damage.ProtoReflect.Descriptor instead.
 func (*Damage) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{98}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{99}
 }
 
 func (x *Damage) GetKind() string {
@@ -6827,7 +6909,7 @@ const file_meridian_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x18\n" +
 	"\acreated\x18\x02 \x01(\bR\acreated\"\x16\n" +
-	"\x14ClusterStatusRequest\"\x87\t\n" +
+	"\x14ClusterStatusRequest\"\xc3\t\n" +
 	"\x12ClusterStatusReply\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x12\n" +
@@ -6862,8 +6944,14 @@ const file_meridian_v1_admin_proto_rawDesc = "" +
 	"\fcheck_age_ms\x18- \x01(\x04H\x00R\n" +
 	"checkAgeMs\x88\x01\x01\x12\x18\n" +
 	"\arepairs\x18. \x01(\x04R\arepairs\x12!\n" +
-	"\flast_repairs\x18/ \x03(\tR\vlastRepairsB\x0f\n" +
-	"\r_check_age_ms\"+\n" +
+	"\flast_repairs\x18/ \x03(\tR\vlastRepairs\x12:\n" +
+	"\vrebalancing\x180 \x01(\v2\x18.meridian.v1.RebalancingR\vrebalancingB\x0f\n" +
+	"\r_check_age_ms\"\xae\x01\n" +
+	"\vRebalancing\x12%\n" +
+	"\x0espread_percent\x18\x01 \x01(\rR\rspreadPercent\x12+\n" +
+	"\x11partitions_moving\x18\x02 \x01(\x04R\x10partitionsMoving\x121\n" +
+	"\x14partitions_splitting\x18\x03 \x01(\x04R\x13partitionsSplitting\x12\x18\n" +
+	"\asummary\x18\x04 \x01(\tR\asummary\"+\n" +
 	"\x11RequireTlsRequest\x12\x16\n" +
 	"\x06anyway\x18\x01 \x01(\bR\x06anyway\"+\n" +
 	"\x0fRequireTlsReply\x12\x18\n" +
@@ -7381,261 +7469,263 @@ func file_meridian_v1_admin_proto_rawDescGZIP() []byte {
 }
 
 var file_meridian_v1_admin_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_meridian_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 102)
+var file_meridian_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 103)
 var file_meridian_v1_admin_proto_goTypes = []any{
 	(Right)(0),                       // 0: meridian.v1.Right
 	(*InitRequest)(nil),              // 1: meridian.v1.InitRequest
 	(*InitReply)(nil),                // 2: meridian.v1.InitReply
 	(*ClusterStatusRequest)(nil),     // 3: meridian.v1.ClusterStatusRequest
 	(*ClusterStatusReply)(nil),       // 4: meridian.v1.ClusterStatusReply
-	(*RequireTlsRequest)(nil),        // 5: meridian.v1.RequireTlsRequest
-	(*RequireTlsReply)(nil),          // 6: meridian.v1.RequireTlsReply
-	(*RaiseFeatureLevelRequest)(nil), // 7: meridian.v1.RaiseFeatureLevelRequest
-	(*RaiseFeatureLevelReply)(nil),   // 8: meridian.v1.RaiseFeatureLevelReply
-	(*NodeFeatureLevel)(nil),         // 9: meridian.v1.NodeFeatureLevel
-	(*ListNodesRequest)(nil),         // 10: meridian.v1.ListNodesRequest
-	(*ListNodesReply)(nil),           // 11: meridian.v1.ListNodesReply
-	(*NodeStatus)(nil),               // 12: meridian.v1.NodeStatus
-	(*NodeMemory)(nil),               // 13: meridian.v1.NodeMemory
-	(*SetNodeStandingRequest)(nil),   // 14: meridian.v1.SetNodeStandingRequest
-	(*SetNodeStandingReply)(nil),     // 15: meridian.v1.SetNodeStandingReply
-	(*ReplaceNodeRequest)(nil),       // 16: meridian.v1.ReplaceNodeRequest
-	(*ReplaceNodeReply)(nil),         // 17: meridian.v1.ReplaceNodeReply
-	(*NodeBlocker)(nil),              // 18: meridian.v1.NodeBlocker
-	(*CreateKeyspaceRequest)(nil),    // 19: meridian.v1.CreateKeyspaceRequest
-	(*CreateKeyspaceReply)(nil),      // 20: meridian.v1.CreateKeyspaceReply
-	(*SplitPartitionRequest)(nil),    // 21: meridian.v1.SplitPartitionRequest
-	(*SplitPartitionReply)(nil),      // 22: meridian.v1.SplitPartitionReply
-	(*MergePartitionRequest)(nil),    // 23: meridian.v1.MergePartitionRequest
-	(*MergePartitionReply)(nil),      // 24: meridian.v1.MergePartitionReply
-	(*RecoverPartitionRequest)(nil),  // 25: meridian.v1.RecoverPartitionRequest
-	(*RecoverPartitionReply)(nil),    // 26: meridian.v1.RecoverPartitionReply
-	(*SurveyedReplica)(nil),          // 27: meridian.v1.SurveyedReplica
-	(*ListKeyspacesRequest)(nil),     // 28: meridian.v1.ListKeyspacesRequest
-	(*ListKeyspacesReply)(nil),       // 29: meridian.v1.ListKeyspacesReply
-	(*DroppedKeyspace)(nil),          // 30: meridian.v1.DroppedKeyspace
-	(*GetKeyspaceRequest)(nil),       // 31: meridian.v1.GetKeyspaceRequest
-	(*GetKeyspaceReply)(nil),         // 32: meridian.v1.GetKeyspaceReply
-	(*PartitionStatus)(nil),          // 33: meridian.v1.PartitionStatus
-	(*PartitionLoad)(nil),            // 34: meridian.v1.PartitionLoad
-	(*ExplainPartitionRequest)(nil),  // 35: meridian.v1.ExplainPartitionRequest
-	(*ExplainPartitionReply)(nil),    // 36: meridian.v1.ExplainPartitionReply
-	(*Decision)(nil),                 // 37: meridian.v1.Decision
-	(*DiagnoseRequest)(nil),          // 38: meridian.v1.DiagnoseRequest
-	(*DiagnoseReply)(nil),            // 39: meridian.v1.DiagnoseReply
-	(*Finding)(nil),                  // 40: meridian.v1.Finding
-	(*DropKeyspaceRequest)(nil),      // 41: meridian.v1.DropKeyspaceRequest
-	(*DropKeyspaceReply)(nil),        // 42: meridian.v1.DropKeyspaceReply
-	(*PurgeKeyspaceRequest)(nil),     // 43: meridian.v1.PurgeKeyspaceRequest
-	(*PurgeKeyspaceReply)(nil),       // 44: meridian.v1.PurgeKeyspaceReply
-	(*RestoreKeyspaceRequest)(nil),   // 45: meridian.v1.RestoreKeyspaceRequest
-	(*RestoreKeyspaceReply)(nil),     // 46: meridian.v1.RestoreKeyspaceReply
-	(*User)(nil),                     // 47: meridian.v1.User
-	(*Grant)(nil),                    // 48: meridian.v1.Grant
-	(*UserToken)(nil),                // 49: meridian.v1.UserToken
-	(*ListUsersRequest)(nil),         // 50: meridian.v1.ListUsersRequest
-	(*ListUsersReply)(nil),           // 51: meridian.v1.ListUsersReply
-	(*SetUserRequest)(nil),           // 52: meridian.v1.SetUserRequest
-	(*SetUserReply)(nil),             // 53: meridian.v1.SetUserReply
-	(*AlterKeyspaceRequest)(nil),     // 54: meridian.v1.AlterKeyspaceRequest
-	(*AlterKeyspaceReply)(nil),       // 55: meridian.v1.AlterKeyspaceReply
-	(*SetReplicasRequest)(nil),       // 56: meridian.v1.SetReplicasRequest
-	(*SetLeaderZonesRequest)(nil),    // 57: meridian.v1.SetLeaderZonesRequest
-	(*SetLeaderZonesReply)(nil),      // 58: meridian.v1.SetLeaderZonesReply
-	(*SetReplicasReply)(nil),         // 59: meridian.v1.SetReplicasReply
-	(*SetQuotaRequest)(nil),          // 60: meridian.v1.SetQuotaRequest
-	(*SetQuotaReply)(nil),            // 61: meridian.v1.SetQuotaReply
-	(*ListQuotasRequest)(nil),        // 62: meridian.v1.ListQuotasRequest
-	(*ListQuotasReply)(nil),          // 63: meridian.v1.ListQuotasReply
-	(*Quota)(nil),                    // 64: meridian.v1.Quota
-	(*RecoverClusterRequest)(nil),    // 65: meridian.v1.RecoverClusterRequest
-	(*RecoverClusterReply)(nil),      // 66: meridian.v1.RecoverClusterReply
-	(*KeptKeyspace)(nil),             // 67: meridian.v1.KeptKeyspace
-	(*AdvanceEtcdRequest)(nil),       // 68: meridian.v1.AdvanceEtcdRequest
-	(*AdvanceEtcdReply)(nil),         // 69: meridian.v1.AdvanceEtcdReply
-	(*AdvanceEtcdStoreRequest)(nil),  // 70: meridian.v1.AdvanceEtcdStoreRequest
-	(*ImportEtcdRequest)(nil),        // 71: meridian.v1.ImportEtcdRequest
-	(*ImportEtcdBegin)(nil),          // 72: meridian.v1.ImportEtcdBegin
-	(*ImportEtcdBatch)(nil),          // 73: meridian.v1.ImportEtcdBatch
-	(*ImportEtcdKey)(nil),            // 74: meridian.v1.ImportEtcdKey
-	(*ImportEtcdLeases)(nil),         // 75: meridian.v1.ImportEtcdLeases
-	(*ImportEtcdReply)(nil),          // 76: meridian.v1.ImportEtcdReply
-	(*ListEtcdStoresRequest)(nil),    // 77: meridian.v1.ListEtcdStoresRequest
-	(*ListEtcdStoresReply)(nil),      // 78: meridian.v1.ListEtcdStoresReply
-	(*EtcdStore)(nil),                // 79: meridian.v1.EtcdStore
-	(*EtcdFigures)(nil),              // 80: meridian.v1.EtcdFigures
-	(*EtcdUser)(nil),                 // 81: meridian.v1.EtcdUser
-	(*CommonNames)(nil),              // 82: meridian.v1.CommonNames
-	(*SetEtcdUserRequest)(nil),       // 83: meridian.v1.SetEtcdUserRequest
-	(*EtcdRole)(nil),                 // 84: meridian.v1.EtcdRole
-	(*EtcdPermission)(nil),           // 85: meridian.v1.EtcdPermission
-	(*SetEtcdRoleRequest)(nil),       // 86: meridian.v1.SetEtcdRoleRequest
-	(*BackupTarget)(nil),             // 87: meridian.v1.BackupTarget
-	(*ReportBackupRequest)(nil),      // 88: meridian.v1.ReportBackupRequest
-	(*ReportBackupReply)(nil),        // 89: meridian.v1.ReportBackupReply
-	(*KeyspacePart)(nil),             // 90: meridian.v1.KeyspacePart
-	(*IncompleteKeyspace)(nil),       // 91: meridian.v1.IncompleteKeyspace
-	(*ReportRestoreRequest)(nil),     // 92: meridian.v1.ReportRestoreRequest
-	(*RestoreBegin)(nil),             // 93: meridian.v1.RestoreBegin
-	(*RestoreEnd)(nil),               // 94: meridian.v1.RestoreEnd
-	(*ReportRestoreReply)(nil),       // 95: meridian.v1.ReportRestoreReply
-	(*VerifyClusterRequest)(nil),     // 96: meridian.v1.VerifyClusterRequest
-	(*VerifyClusterReply)(nil),       // 97: meridian.v1.VerifyClusterReply
-	(*VerifiedNode)(nil),             // 98: meridian.v1.VerifiedNode
-	(*Damage)(nil),                   // 99: meridian.v1.Damage
-	nil,                              // 100: meridian.v1.ListUsersReply.EtcdUsersEntry
-	nil,                              // 101: meridian.v1.ListUsersReply.EtcdRolesEntry
-	nil,                              // 102: meridian.v1.ImportEtcdLeases.TtlsEntry
-	(*Replica)(nil),                  // 103: meridian.v1.Replica
-	(*Node)(nil),                     // 104: meridian.v1.Node
-	(NodeStanding)(0),                // 105: meridian.v1.NodeStanding
-	(KeyKind)(0),                     // 106: meridian.v1.KeyKind
-	(Layout)(0),                      // 107: meridian.v1.Layout
-	(*Keyspace)(nil),                 // 108: meridian.v1.Keyspace
-	(*Partition)(nil),                // 109: meridian.v1.Partition
+	(*Rebalancing)(nil),              // 5: meridian.v1.Rebalancing
+	(*RequireTlsRequest)(nil),        // 6: meridian.v1.RequireTlsRequest
+	(*RequireTlsReply)(nil),          // 7: meridian.v1.RequireTlsReply
+	(*RaiseFeatureLevelRequest)(nil), // 8: meridian.v1.RaiseFeatureLevelRequest
+	(*RaiseFeatureLevelReply)(nil),   // 9: meridian.v1.RaiseFeatureLevelReply
+	(*NodeFeatureLevel)(nil),         // 10: meridian.v1.NodeFeatureLevel
+	(*ListNodesRequest)(nil),         // 11: meridian.v1.ListNodesRequest
+	(*ListNodesReply)(nil),           // 12: meridian.v1.ListNodesReply
+	(*NodeStatus)(nil),               // 13: meridian.v1.NodeStatus
+	(*NodeMemory)(nil),               // 14: meridian.v1.NodeMemory
+	(*SetNodeStandingRequest)(nil),   // 15: meridian.v1.SetNodeStandingRequest
+	(*SetNodeStandingReply)(nil),     // 16: meridian.v1.SetNodeStandingReply
+	(*ReplaceNodeRequest)(nil),       // 17: meridian.v1.ReplaceNodeRequest
+	(*ReplaceNodeReply)(nil),         // 18: meridian.v1.ReplaceNodeReply
+	(*NodeBlocker)(nil),              // 19: meridian.v1.NodeBlocker
+	(*CreateKeyspaceRequest)(nil),    // 20: meridian.v1.CreateKeyspaceRequest
+	(*CreateKeyspaceReply)(nil),      // 21: meridian.v1.CreateKeyspaceReply
+	(*SplitPartitionRequest)(nil),    // 22: meridian.v1.SplitPartitionRequest
+	(*SplitPartitionReply)(nil),      // 23: meridian.v1.SplitPartitionReply
+	(*MergePartitionRequest)(nil),    // 24: meridian.v1.MergePartitionRequest
+	(*MergePartitionReply)(nil),      // 25: meridian.v1.MergePartitionReply
+	(*RecoverPartitionRequest)(nil),  // 26: meridian.v1.RecoverPartitionRequest
+	(*RecoverPartitionReply)(nil),    // 27: meridian.v1.RecoverPartitionReply
+	(*SurveyedReplica)(nil),          // 28: meridian.v1.SurveyedReplica
+	(*ListKeyspacesRequest)(nil),     // 29: meridian.v1.ListKeyspacesRequest
+	(*ListKeyspacesReply)(nil),       // 30: meridian.v1.ListKeyspacesReply
+	(*DroppedKeyspace)(nil),          // 31: meridian.v1.DroppedKeyspace
+	(*GetKeyspaceRequest)(nil),       // 32: meridian.v1.GetKeyspaceRequest
+	(*GetKeyspaceReply)(nil),         // 33: meridian.v1.GetKeyspaceReply
+	(*PartitionStatus)(nil),          // 34: meridian.v1.PartitionStatus
+	(*PartitionLoad)(nil),            // 35: meridian.v1.PartitionLoad
+	(*ExplainPartitionRequest)(nil),  // 36: meridian.v1.ExplainPartitionRequest
+	(*ExplainPartitionReply)(nil),    // 37: meridian.v1.ExplainPartitionReply
+	(*Decision)(nil),                 // 38: meridian.v1.Decision
+	(*DiagnoseRequest)(nil),          // 39: meridian.v1.DiagnoseRequest
+	(*DiagnoseReply)(nil),            // 40: meridian.v1.DiagnoseReply
+	(*Finding)(nil),                  // 41: meridian.v1.Finding
+	(*DropKeyspaceRequest)(nil),      // 42: meridian.v1.DropKeyspaceRequest
+	(*DropKeyspaceReply)(nil),        // 43: meridian.v1.DropKeyspaceReply
+	(*PurgeKeyspaceRequest)(nil),     // 44: meridian.v1.PurgeKeyspaceRequest
+	(*PurgeKeyspaceReply)(nil),       // 45: meridian.v1.PurgeKeyspaceReply
+	(*RestoreKeyspaceRequest)(nil),   // 46: meridian.v1.RestoreKeyspaceRequest
+	(*RestoreKeyspaceReply)(nil),     // 47: meridian.v1.RestoreKeyspaceReply
+	(*User)(nil),                     // 48: meridian.v1.User
+	(*Grant)(nil),                    // 49: meridian.v1.Grant
+	(*UserToken)(nil),                // 50: meridian.v1.UserToken
+	(*ListUsersRequest)(nil),         // 51: meridian.v1.ListUsersRequest
+	(*ListUsersReply)(nil),           // 52: meridian.v1.ListUsersReply
+	(*SetUserRequest)(nil),           // 53: meridian.v1.SetUserRequest
+	(*SetUserReply)(nil),             // 54: meridian.v1.SetUserReply
+	(*AlterKeyspaceRequest)(nil),     // 55: meridian.v1.AlterKeyspaceRequest
+	(*AlterKeyspaceReply)(nil),       // 56: meridian.v1.AlterKeyspaceReply
+	(*SetReplicasRequest)(nil),       // 57: meridian.v1.SetReplicasRequest
+	(*SetLeaderZonesRequest)(nil),    // 58: meridian.v1.SetLeaderZonesRequest
+	(*SetLeaderZonesReply)(nil),      // 59: meridian.v1.SetLeaderZonesReply
+	(*SetReplicasReply)(nil),         // 60: meridian.v1.SetReplicasReply
+	(*SetQuotaRequest)(nil),          // 61: meridian.v1.SetQuotaRequest
+	(*SetQuotaReply)(nil),            // 62: meridian.v1.SetQuotaReply
+	(*ListQuotasRequest)(nil),        // 63: meridian.v1.ListQuotasRequest
+	(*ListQuotasReply)(nil),          // 64: meridian.v1.ListQuotasReply
+	(*Quota)(nil),                    // 65: meridian.v1.Quota
+	(*RecoverClusterRequest)(nil),    // 66: meridian.v1.RecoverClusterRequest
+	(*RecoverClusterReply)(nil),      // 67: meridian.v1.RecoverClusterReply
+	(*KeptKeyspace)(nil),             // 68: meridian.v1.KeptKeyspace
+	(*AdvanceEtcdRequest)(nil),       // 69: meridian.v1.AdvanceEtcdRequest
+	(*AdvanceEtcdReply)(nil),         // 70: meridian.v1.AdvanceEtcdReply
+	(*AdvanceEtcdStoreRequest)(nil),  // 71: meridian.v1.AdvanceEtcdStoreRequest
+	(*ImportEtcdRequest)(nil),        // 72: meridian.v1.ImportEtcdRequest
+	(*ImportEtcdBegin)(nil),          // 73: meridian.v1.ImportEtcdBegin
+	(*ImportEtcdBatch)(nil),          // 74: meridian.v1.ImportEtcdBatch
+	(*ImportEtcdKey)(nil),            // 75: meridian.v1.ImportEtcdKey
+	(*ImportEtcdLeases)(nil),         // 76: meridian.v1.ImportEtcdLeases
+	(*ImportEtcdReply)(nil),          // 77: meridian.v1.ImportEtcdReply
+	(*ListEtcdStoresRequest)(nil),    // 78: meridian.v1.ListEtcdStoresRequest
+	(*ListEtcdStoresReply)(nil),      // 79: meridian.v1.ListEtcdStoresReply
+	(*EtcdStore)(nil),                // 80: meridian.v1.EtcdStore
+	(*EtcdFigures)(nil),              // 81: meridian.v1.EtcdFigures
+	(*EtcdUser)(nil),                 // 82: meridian.v1.EtcdUser
+	(*CommonNames)(nil),              // 83: meridian.v1.CommonNames
+	(*SetEtcdUserRequest)(nil),       // 84: meridian.v1.SetEtcdUserRequest
+	(*EtcdRole)(nil),                 // 85: meridian.v1.EtcdRole
+	(*EtcdPermission)(nil),           // 86: meridian.v1.EtcdPermission
+	(*SetEtcdRoleRequest)(nil),       // 87: meridian.v1.SetEtcdRoleRequest
+	(*BackupTarget)(nil),             // 88: meridian.v1.BackupTarget
+	(*ReportBackupRequest)(nil),      // 89: meridian.v1.ReportBackupRequest
+	(*ReportBackupReply)(nil),        // 90: meridian.v1.ReportBackupReply
+	(*KeyspacePart)(nil),             // 91: meridian.v1.KeyspacePart
+	(*IncompleteKeyspace)(nil),       // 92: meridian.v1.IncompleteKeyspace
+	(*ReportRestoreRequest)(nil),     // 93: meridian.v1.ReportRestoreRequest
+	(*RestoreBegin)(nil),             // 94: meridian.v1.RestoreBegin
+	(*RestoreEnd)(nil),               // 95: meridian.v1.RestoreEnd
+	(*ReportRestoreReply)(nil),       // 96: meridian.v1.ReportRestoreReply
+	(*VerifyClusterRequest)(nil),     // 97: meridian.v1.VerifyClusterRequest
+	(*VerifyClusterReply)(nil),       // 98: meridian.v1.VerifyClusterReply
+	(*VerifiedNode)(nil),             // 99: meridian.v1.VerifiedNode
+	(*Damage)(nil),                   // 100: meridian.v1.Damage
+	nil,                              // 101: meridian.v1.ListUsersReply.EtcdUsersEntry
+	nil,                              // 102: meridian.v1.ListUsersReply.EtcdRolesEntry
+	nil,                              // 103: meridian.v1.ImportEtcdLeases.TtlsEntry
+	(*Replica)(nil),                  // 104: meridian.v1.Replica
+	(*Node)(nil),                     // 105: meridian.v1.Node
+	(NodeStanding)(0),                // 106: meridian.v1.NodeStanding
+	(KeyKind)(0),                     // 107: meridian.v1.KeyKind
+	(Layout)(0),                      // 108: meridian.v1.Layout
+	(*Keyspace)(nil),                 // 109: meridian.v1.Keyspace
+	(*Partition)(nil),                // 110: meridian.v1.Partition
 }
 var file_meridian_v1_admin_proto_depIdxs = []int32{
-	103, // 0: meridian.v1.ClusterStatusReply.driver_members:type_name -> meridian.v1.Replica
-	104, // 1: meridian.v1.ClusterStatusReply.nodes:type_name -> meridian.v1.Node
-	87,  // 2: meridian.v1.ClusterStatusReply.backup_targets:type_name -> meridian.v1.BackupTarget
-	40,  // 3: meridian.v1.ClusterStatusReply.findings:type_name -> meridian.v1.Finding
-	9,   // 4: meridian.v1.RaiseFeatureLevelReply.behind:type_name -> meridian.v1.NodeFeatureLevel
-	12,  // 5: meridian.v1.ListNodesReply.nodes:type_name -> meridian.v1.NodeStatus
-	104, // 6: meridian.v1.NodeStatus.node:type_name -> meridian.v1.Node
-	13,  // 7: meridian.v1.NodeStatus.memory:type_name -> meridian.v1.NodeMemory
-	105, // 8: meridian.v1.SetNodeStandingRequest.standing:type_name -> meridian.v1.NodeStanding
-	105, // 9: meridian.v1.SetNodeStandingReply.standing:type_name -> meridian.v1.NodeStanding
-	18,  // 10: meridian.v1.SetNodeStandingReply.refused:type_name -> meridian.v1.NodeBlocker
-	18,  // 11: meridian.v1.SetNodeStandingReply.waiting:type_name -> meridian.v1.NodeBlocker
-	105, // 12: meridian.v1.ReplaceNodeReply.standing:type_name -> meridian.v1.NodeStanding
-	18,  // 13: meridian.v1.ReplaceNodeReply.refused:type_name -> meridian.v1.NodeBlocker
-	106, // 14: meridian.v1.CreateKeyspaceRequest.keys:type_name -> meridian.v1.KeyKind
-	107, // 15: meridian.v1.CreateKeyspaceRequest.layout:type_name -> meridian.v1.Layout
-	108, // 16: meridian.v1.CreateKeyspaceReply.keyspace:type_name -> meridian.v1.Keyspace
-	27,  // 17: meridian.v1.RecoverPartitionReply.replicas:type_name -> meridian.v1.SurveyedReplica
-	108, // 18: meridian.v1.ListKeyspacesReply.keyspaces:type_name -> meridian.v1.Keyspace
-	30,  // 19: meridian.v1.ListKeyspacesReply.dropped:type_name -> meridian.v1.DroppedKeyspace
-	91,  // 20: meridian.v1.ListKeyspacesReply.incomplete:type_name -> meridian.v1.IncompleteKeyspace
-	108, // 21: meridian.v1.DroppedKeyspace.keyspace:type_name -> meridian.v1.Keyspace
-	108, // 22: meridian.v1.GetKeyspaceReply.keyspace:type_name -> meridian.v1.Keyspace
-	109, // 23: meridian.v1.GetKeyspaceReply.partitions:type_name -> meridian.v1.Partition
-	33,  // 24: meridian.v1.GetKeyspaceReply.statuses:type_name -> meridian.v1.PartitionStatus
-	34,  // 25: meridian.v1.PartitionStatus.load:type_name -> meridian.v1.PartitionLoad
-	109, // 26: meridian.v1.ExplainPartitionReply.partition:type_name -> meridian.v1.Partition
-	33,  // 27: meridian.v1.ExplainPartitionReply.status:type_name -> meridian.v1.PartitionStatus
-	37,  // 28: meridian.v1.ExplainPartitionReply.decisions:type_name -> meridian.v1.Decision
-	40,  // 29: meridian.v1.DiagnoseReply.findings:type_name -> meridian.v1.Finding
-	108, // 30: meridian.v1.RestoreKeyspaceReply.keyspace:type_name -> meridian.v1.Keyspace
-	48,  // 31: meridian.v1.User.grants:type_name -> meridian.v1.Grant
-	49,  // 32: meridian.v1.User.tokens:type_name -> meridian.v1.UserToken
-	0,   // 33: meridian.v1.Grant.right:type_name -> meridian.v1.Right
-	47,  // 34: meridian.v1.ListUsersReply.users:type_name -> meridian.v1.User
-	100, // 35: meridian.v1.ListUsersReply.etcd_users:type_name -> meridian.v1.ListUsersReply.EtcdUsersEntry
-	101, // 36: meridian.v1.ListUsersReply.etcd_roles:type_name -> meridian.v1.ListUsersReply.EtcdRolesEntry
-	47,  // 37: meridian.v1.SetUserRequest.user:type_name -> meridian.v1.User
-	108, // 38: meridian.v1.AlterKeyspaceReply.keyspace:type_name -> meridian.v1.Keyspace
-	108, // 39: meridian.v1.SetLeaderZonesReply.keyspace:type_name -> meridian.v1.Keyspace
-	108, // 40: meridian.v1.SetReplicasReply.keyspace:type_name -> meridian.v1.Keyspace
-	64,  // 41: meridian.v1.SetQuotaReply.quota:type_name -> meridian.v1.Quota
-	64,  // 42: meridian.v1.ListQuotasReply.quotas:type_name -> meridian.v1.Quota
-	67,  // 43: meridian.v1.RecoverClusterReply.keyspaces:type_name -> meridian.v1.KeptKeyspace
-	72,  // 44: meridian.v1.ImportEtcdRequest.begins:type_name -> meridian.v1.ImportEtcdBegin
-	73,  // 45: meridian.v1.ImportEtcdRequest.batch:type_name -> meridian.v1.ImportEtcdBatch
-	74,  // 46: meridian.v1.ImportEtcdBatch.keys:type_name -> meridian.v1.ImportEtcdKey
-	75,  // 47: meridian.v1.ImportEtcdBatch.leases:type_name -> meridian.v1.ImportEtcdLeases
-	102, // 48: meridian.v1.ImportEtcdLeases.ttls:type_name -> meridian.v1.ImportEtcdLeases.TtlsEntry
-	79,  // 49: meridian.v1.ListEtcdStoresReply.stores:type_name -> meridian.v1.EtcdStore
-	80,  // 50: meridian.v1.EtcdStore.figures:type_name -> meridian.v1.EtcdFigures
-	82,  // 51: meridian.v1.EtcdUser.common_names:type_name -> meridian.v1.CommonNames
-	52,  // 52: meridian.v1.SetEtcdUserRequest.change:type_name -> meridian.v1.SetUserRequest
-	81,  // 53: meridian.v1.SetEtcdUserRequest.etcd:type_name -> meridian.v1.EtcdUser
-	85,  // 54: meridian.v1.EtcdRole.permissions:type_name -> meridian.v1.EtcdPermission
-	0,   // 55: meridian.v1.EtcdPermission.right:type_name -> meridian.v1.Right
-	84,  // 56: meridian.v1.SetEtcdRoleRequest.role:type_name -> meridian.v1.EtcdRole
-	90,  // 57: meridian.v1.IncompleteKeyspace.parts:type_name -> meridian.v1.KeyspacePart
-	90,  // 58: meridian.v1.ReportRestoreRequest.part:type_name -> meridian.v1.KeyspacePart
-	93,  // 59: meridian.v1.ReportRestoreRequest.begins:type_name -> meridian.v1.RestoreBegin
-	94,  // 60: meridian.v1.ReportRestoreRequest.ended:type_name -> meridian.v1.RestoreEnd
-	90,  // 61: meridian.v1.RestoreEnd.lost:type_name -> meridian.v1.KeyspacePart
-	98,  // 62: meridian.v1.VerifyClusterReply.nodes:type_name -> meridian.v1.VerifiedNode
-	99,  // 63: meridian.v1.VerifiedNode.damage:type_name -> meridian.v1.Damage
-	81,  // 64: meridian.v1.ListUsersReply.EtcdUsersEntry.value:type_name -> meridian.v1.EtcdUser
-	84,  // 65: meridian.v1.ListUsersReply.EtcdRolesEntry.value:type_name -> meridian.v1.EtcdRole
-	1,   // 66: meridian.v1.Admin.Init:input_type -> meridian.v1.InitRequest
-	3,   // 67: meridian.v1.Admin.ClusterStatus:input_type -> meridian.v1.ClusterStatusRequest
-	10,  // 68: meridian.v1.Admin.ListNodes:input_type -> meridian.v1.ListNodesRequest
-	14,  // 69: meridian.v1.Admin.SetNodeStanding:input_type -> meridian.v1.SetNodeStandingRequest
-	16,  // 70: meridian.v1.Admin.ReplaceNode:input_type -> meridian.v1.ReplaceNodeRequest
-	7,   // 71: meridian.v1.Admin.RaiseFeatureLevel:input_type -> meridian.v1.RaiseFeatureLevelRequest
-	5,   // 72: meridian.v1.Admin.RequireTls:input_type -> meridian.v1.RequireTlsRequest
-	19,  // 73: meridian.v1.Admin.CreateKeyspace:input_type -> meridian.v1.CreateKeyspaceRequest
-	28,  // 74: meridian.v1.Admin.ListKeyspaces:input_type -> meridian.v1.ListKeyspacesRequest
-	31,  // 75: meridian.v1.Admin.GetKeyspace:input_type -> meridian.v1.GetKeyspaceRequest
-	21,  // 76: meridian.v1.Admin.SplitPartition:input_type -> meridian.v1.SplitPartitionRequest
-	23,  // 77: meridian.v1.Admin.MergePartition:input_type -> meridian.v1.MergePartitionRequest
-	25,  // 78: meridian.v1.Admin.RecoverPartition:input_type -> meridian.v1.RecoverPartitionRequest
-	35,  // 79: meridian.v1.Admin.ExplainPartition:input_type -> meridian.v1.ExplainPartitionRequest
-	38,  // 80: meridian.v1.Admin.Diagnose:input_type -> meridian.v1.DiagnoseRequest
-	50,  // 81: meridian.v1.Admin.ListUsers:input_type -> meridian.v1.ListUsersRequest
-	52,  // 82: meridian.v1.Admin.SetUser:input_type -> meridian.v1.SetUserRequest
-	41,  // 83: meridian.v1.Admin.DropKeyspace:input_type -> meridian.v1.DropKeyspaceRequest
-	45,  // 84: meridian.v1.Admin.RestoreKeyspace:input_type -> meridian.v1.RestoreKeyspaceRequest
-	43,  // 85: meridian.v1.Admin.PurgeKeyspace:input_type -> meridian.v1.PurgeKeyspaceRequest
-	54,  // 86: meridian.v1.Admin.AlterKeyspace:input_type -> meridian.v1.AlterKeyspaceRequest
-	56,  // 87: meridian.v1.Admin.SetReplicas:input_type -> meridian.v1.SetReplicasRequest
-	57,  // 88: meridian.v1.Admin.SetLeaderZones:input_type -> meridian.v1.SetLeaderZonesRequest
-	60,  // 89: meridian.v1.Admin.SetQuota:input_type -> meridian.v1.SetQuotaRequest
-	62,  // 90: meridian.v1.Admin.ListQuotas:input_type -> meridian.v1.ListQuotasRequest
-	68,  // 91: meridian.v1.Admin.AdvanceEtcd:input_type -> meridian.v1.AdvanceEtcdRequest
-	70,  // 92: meridian.v1.Admin.AdvanceEtcdStore:input_type -> meridian.v1.AdvanceEtcdStoreRequest
-	77,  // 93: meridian.v1.Admin.ListEtcdStores:input_type -> meridian.v1.ListEtcdStoresRequest
-	83,  // 94: meridian.v1.Admin.SetEtcdUser:input_type -> meridian.v1.SetEtcdUserRequest
-	86,  // 95: meridian.v1.Admin.SetEtcdRole:input_type -> meridian.v1.SetEtcdRoleRequest
-	65,  // 96: meridian.v1.Admin.RecoverCluster:input_type -> meridian.v1.RecoverClusterRequest
-	88,  // 97: meridian.v1.Admin.ReportBackup:input_type -> meridian.v1.ReportBackupRequest
-	92,  // 98: meridian.v1.Admin.ReportRestore:input_type -> meridian.v1.ReportRestoreRequest
-	71,  // 99: meridian.v1.Admin.ImportEtcd:input_type -> meridian.v1.ImportEtcdRequest
-	96,  // 100: meridian.v1.Admin.VerifyCluster:input_type -> meridian.v1.VerifyClusterRequest
-	2,   // 101: meridian.v1.Admin.Init:output_type -> meridian.v1.InitReply
-	4,   // 102: meridian.v1.Admin.ClusterStatus:output_type -> meridian.v1.ClusterStatusReply
-	11,  // 103: meridian.v1.Admin.ListNodes:output_type -> meridian.v1.ListNodesReply
-	15,  // 104: meridian.v1.Admin.SetNodeStanding:output_type -> meridian.v1.SetNodeStandingReply
-	17,  // 105: meridian.v1.Admin.ReplaceNode:output_type -> meridian.v1.ReplaceNodeReply
-	8,   // 106: meridian.v1.Admin.RaiseFeatureLevel:output_type -> meridian.v1.RaiseFeatureLevelReply
-	6,   // 107: meridian.v1.Admin.RequireTls:output_type -> meridian.v1.RequireTlsReply
-	20,  // 108: meridian.v1.Admin.CreateKeyspace:output_type -> meridian.v1.CreateKeyspaceReply
-	29,  // 109: meridian.v1.Admin.ListKeyspaces:output_type -> meridian.v1.ListKeyspacesReply
-	32,  // 110: meridian.v1.Admin.GetKeyspace:output_type -> meridian.v1.GetKeyspaceReply
-	22,  // 111: meridian.v1.Admin.SplitPartition:output_type -> meridian.v1.SplitPartitionReply
-	24,  // 112: meridian.v1.Admin.MergePartition:output_type -> meridian.v1.MergePartitionReply
-	26,  // 113: meridian.v1.Admin.RecoverPartition:output_type -> meridian.v1.RecoverPartitionReply
-	36,  // 114: meridian.v1.Admin.ExplainPartition:output_type -> meridian.v1.ExplainPartitionReply
-	39,  // 115: meridian.v1.Admin.Diagnose:output_type -> meridian.v1.DiagnoseReply
-	51,  // 116: meridian.v1.Admin.ListUsers:output_type -> meridian.v1.ListUsersReply
-	53,  // 117: meridian.v1.Admin.SetUser:output_type -> meridian.v1.SetUserReply
-	42,  // 118: meridian.v1.Admin.DropKeyspace:output_type -> meridian.v1.DropKeyspaceReply
-	46,  // 119: meridian.v1.Admin.RestoreKeyspace:output_type -> meridian.v1.RestoreKeyspaceReply
-	44,  // 120: meridian.v1.Admin.PurgeKeyspace:output_type -> meridian.v1.PurgeKeyspaceReply
-	55,  // 121: meridian.v1.Admin.AlterKeyspace:output_type -> meridian.v1.AlterKeyspaceReply
-	59,  // 122: meridian.v1.Admin.SetReplicas:output_type -> meridian.v1.SetReplicasReply
-	58,  // 123: meridian.v1.Admin.SetLeaderZones:output_type -> meridian.v1.SetLeaderZonesReply
-	61,  // 124: meridian.v1.Admin.SetQuota:output_type -> meridian.v1.SetQuotaReply
-	63,  // 125: meridian.v1.Admin.ListQuotas:output_type -> meridian.v1.ListQuotasReply
-	69,  // 126: meridian.v1.Admin.AdvanceEtcd:output_type -> meridian.v1.AdvanceEtcdReply
-	69,  // 127: meridian.v1.Admin.AdvanceEtcdStore:output_type -> meridian.v1.AdvanceEtcdReply
-	78,  // 128: meridian.v1.Admin.ListEtcdStores:output_type -> meridian.v1.ListEtcdStoresReply
-	53,  // 129: meridian.v1.Admin.SetEtcdUser:output_type -> meridian.v1.SetUserReply
-	53,  // 130: meridian.v1.Admin.SetEtcdRole:output_type -> meridian.v1.SetUserReply
-	66,  // 131: meridian.v1.Admin.RecoverCluster:output_type -> meridian.v1.RecoverClusterReply
-	89,  // 132: meridian.v1.Admin.ReportBackup:output_type -> meridian.v1.ReportBackupReply
-	95,  // 133: meridian.v1.Admin.ReportRestore:output_type -> meridian.v1.ReportRestoreReply
-	76,  // 134: meridian.v1.Admin.ImportEtcd:output_type -> meridian.v1.ImportEtcdReply
-	97,  // 135: meridian.v1.Admin.VerifyCluster:output_type -> meridian.v1.VerifyClusterReply
-	101, // [101:136] is the sub-list for method output_type
-	66,  // [66:101] is the sub-list for method input_type
-	66,  // [66:66] is the sub-list for extension type_name
-	66,  // [66:66] is the sub-list for extension extendee
-	0,   // [0:66] is the sub-list for field type_name
+	104, // 0: meridian.v1.ClusterStatusReply.driver_members:type_name -> meridian.v1.Replica
+	105, // 1: meridian.v1.ClusterStatusReply.nodes:type_name -> meridian.v1.Node
+	88,  // 2: meridian.v1.ClusterStatusReply.backup_targets:type_name -> meridian.v1.BackupTarget
+	41,  // 3: meridian.v1.ClusterStatusReply.findings:type_name -> meridian.v1.Finding
+	5,   // 4: meridian.v1.ClusterStatusReply.rebalancing:type_name -> meridian.v1.Rebalancing
+	10,  // 5: meridian.v1.RaiseFeatureLevelReply.behind:type_name -> meridian.v1.NodeFeatureLevel
+	13,  // 6: meridian.v1.ListNodesReply.nodes:type_name -> meridian.v1.NodeStatus
+	105, // 7: meridian.v1.NodeStatus.node:type_name -> meridian.v1.Node
+	14,  // 8: meridian.v1.NodeStatus.memory:type_name -> meridian.v1.NodeMemory
+	106, // 9: meridian.v1.SetNodeStandingRequest.standing:type_name -> meridian.v1.NodeStanding
+	106, // 10: meridian.v1.SetNodeStandingReply.standing:type_name -> meridian.v1.NodeStanding
+	19,  // 11: meridian.v1.SetNodeStandingReply.refused:type_name -> meridian.v1.NodeBlocker
+	19,  // 12: meridian.v1.SetNodeStandingReply.waiting:type_name -> meridian.v1.NodeBlocker
+	106, // 13: meridian.v1.ReplaceNodeReply.standing:type_name -> meridian.v1.NodeStanding
+	19,  // 14: meridian.v1.ReplaceNodeReply.refused:type_name -> meridian.v1.NodeBlocker
+	107, // 15: meridian.v1.CreateKeyspaceRequest.keys:type_name -> meridian.v1.KeyKind
+	108, // 16: meridian.v1.CreateKeyspaceRequest.layout:type_name -> meridian.v1.Layout
+	109, // 17: meridian.v1.CreateKeyspaceReply.keyspace:type_name -> meridian.v1.Keyspace
+	28,  // 18: meridian.v1.RecoverPartitionReply.replicas:type_name -> meridian.v1.SurveyedReplica
+	109, // 19: meridian.v1.ListKeyspacesReply.keyspaces:type_name -> meridian.v1.Keyspace
+	31,  // 20: meridian.v1.ListKeyspacesReply.dropped:type_name -> meridian.v1.DroppedKeyspace
+	92,  // 21: meridian.v1.ListKeyspacesReply.incomplete:type_name -> meridian.v1.IncompleteKeyspace
+	109, // 22: meridian.v1.DroppedKeyspace.keyspace:type_name -> meridian.v1.Keyspace
+	109, // 23: meridian.v1.GetKeyspaceReply.keyspace:type_name -> meridian.v1.Keyspace
+	110, // 24: meridian.v1.GetKeyspaceReply.partitions:type_name -> meridian.v1.Partition
+	34,  // 25: meridian.v1.GetKeyspaceReply.statuses:type_name -> meridian.v1.PartitionStatus
+	35,  // 26: meridian.v1.PartitionStatus.load:type_name -> meridian.v1.PartitionLoad
+	110, // 27: meridian.v1.ExplainPartitionReply.partition:type_name -> meridian.v1.Partition
+	34,  // 28: meridian.v1.ExplainPartitionReply.status:type_name -> meridian.v1.PartitionStatus
+	38,  // 29: meridian.v1.ExplainPartitionReply.decisions:type_name -> meridian.v1.Decision
+	41,  // 30: meridian.v1.DiagnoseReply.findings:type_name -> meridian.v1.Finding
+	109, // 31: meridian.v1.RestoreKeyspaceReply.keyspace:type_name -> meridian.v1.Keyspace
+	49,  // 32: meridian.v1.User.grants:type_name -> meridian.v1.Grant
+	50,  // 33: meridian.v1.User.tokens:type_name -> meridian.v1.UserToken
+	0,   // 34: meridian.v1.Grant.right:type_name -> meridian.v1.Right
+	48,  // 35: meridian.v1.ListUsersReply.users:type_name -> meridian.v1.User
+	101, // 36: meridian.v1.ListUsersReply.etcd_users:type_name -> meridian.v1.ListUsersReply.EtcdUsersEntry
+	102, // 37: meridian.v1.ListUsersReply.etcd_roles:type_name -> meridian.v1.ListUsersReply.EtcdRolesEntry
+	48,  // 38: meridian.v1.SetUserRequest.user:type_name -> meridian.v1.User
+	109, // 39: meridian.v1.AlterKeyspaceReply.keyspace:type_name -> meridian.v1.Keyspace
+	109, // 40: meridian.v1.SetLeaderZonesReply.keyspace:type_name -> meridian.v1.Keyspace
+	109, // 41: meridian.v1.SetReplicasReply.keyspace:type_name -> meridian.v1.Keyspace
+	65,  // 42: meridian.v1.SetQuotaReply.quota:type_name -> meridian.v1.Quota
+	65,  // 43: meridian.v1.ListQuotasReply.quotas:type_name -> meridian.v1.Quota
+	68,  // 44: meridian.v1.RecoverClusterReply.keyspaces:type_name -> meridian.v1.KeptKeyspace
+	73,  // 45: meridian.v1.ImportEtcdRequest.begins:type_name -> meridian.v1.ImportEtcdBegin
+	74,  // 46: meridian.v1.ImportEtcdRequest.batch:type_name -> meridian.v1.ImportEtcdBatch
+	75,  // 47: meridian.v1.ImportEtcdBatch.keys:type_name -> meridian.v1.ImportEtcdKey
+	76,  // 48: meridian.v1.ImportEtcdBatch.leases:type_name -> meridian.v1.ImportEtcdLeases
+	103, // 49: meridian.v1.ImportEtcdLeases.ttls:type_name -> meridian.v1.ImportEtcdLeases.TtlsEntry
+	80,  // 50: meridian.v1.ListEtcdStoresReply.stores:type_name -> meridian.v1.EtcdStore
+	81,  // 51: meridian.v1.EtcdStore.figures:type_name -> meridian.v1.EtcdFigures
+	83,  // 52: meridian.v1.EtcdUser.common_names:type_name -> meridian.v1.CommonNames
+	53,  // 53: meridian.v1.SetEtcdUserRequest.change:type_name -> meridian.v1.SetUserRequest
+	82,  // 54: meridian.v1.SetEtcdUserRequest.etcd:type_name -> meridian.v1.EtcdUser
+	86,  // 55: meridian.v1.EtcdRole.permissions:type_name -> meridian.v1.EtcdPermission
+	0,   // 56: meridian.v1.EtcdPermission.right:type_name -> meridian.v1.Right
+	85,  // 57: meridian.v1.SetEtcdRoleRequest.role:type_name -> meridian.v1.EtcdRole
+	91,  // 58: meridian.v1.IncompleteKeyspace.parts:type_name -> meridian.v1.KeyspacePart
+	91,  // 59: meridian.v1.ReportRestoreRequest.part:type_name -> meridian.v1.KeyspacePart
+	94,  // 60: meridian.v1.ReportRestoreRequest.begins:type_name -> meridian.v1.RestoreBegin
+	95,  // 61: meridian.v1.ReportRestoreRequest.ended:type_name -> meridian.v1.RestoreEnd
+	91,  // 62: meridian.v1.RestoreEnd.lost:type_name -> meridian.v1.KeyspacePart
+	99,  // 63: meridian.v1.VerifyClusterReply.nodes:type_name -> meridian.v1.VerifiedNode
+	100, // 64: meridian.v1.VerifiedNode.damage:type_name -> meridian.v1.Damage
+	82,  // 65: meridian.v1.ListUsersReply.EtcdUsersEntry.value:type_name -> meridian.v1.EtcdUser
+	85,  // 66: meridian.v1.ListUsersReply.EtcdRolesEntry.value:type_name -> meridian.v1.EtcdRole
+	1,   // 67: meridian.v1.Admin.Init:input_type -> meridian.v1.InitRequest
+	3,   // 68: meridian.v1.Admin.ClusterStatus:input_type -> meridian.v1.ClusterStatusRequest
+	11,  // 69: meridian.v1.Admin.ListNodes:input_type -> meridian.v1.ListNodesRequest
+	15,  // 70: meridian.v1.Admin.SetNodeStanding:input_type -> meridian.v1.SetNodeStandingRequest
+	17,  // 71: meridian.v1.Admin.ReplaceNode:input_type -> meridian.v1.ReplaceNodeRequest
+	8,   // 72: meridian.v1.Admin.RaiseFeatureLevel:input_type -> meridian.v1.RaiseFeatureLevelRequest
+	6,   // 73: meridian.v1.Admin.RequireTls:input_type -> meridian.v1.RequireTlsRequest
+	20,  // 74: meridian.v1.Admin.CreateKeyspace:input_type -> meridian.v1.CreateKeyspaceRequest
+	29,  // 75: meridian.v1.Admin.ListKeyspaces:input_type -> meridian.v1.ListKeyspacesRequest
+	32,  // 76: meridian.v1.Admin.GetKeyspace:input_type -> meridian.v1.GetKeyspaceRequest
+	22,  // 77: meridian.v1.Admin.SplitPartition:input_type -> meridian.v1.SplitPartitionRequest
+	24,  // 78: meridian.v1.Admin.MergePartition:input_type -> meridian.v1.MergePartitionRequest
+	26,  // 79: meridian.v1.Admin.RecoverPartition:input_type -> meridian.v1.RecoverPartitionRequest
+	36,  // 80: meridian.v1.Admin.ExplainPartition:input_type -> meridian.v1.ExplainPartitionRequest
+	39,  // 81: meridian.v1.Admin.Diagnose:input_type -> meridian.v1.DiagnoseRequest
+	51,  // 82: meridian.v1.Admin.ListUsers:input_type -> meridian.v1.ListUsersRequest
+	53,  // 83: meridian.v1.Admin.SetUser:input_type -> meridian.v1.SetUserRequest
+	42,  // 84: meridian.v1.Admin.DropKeyspace:input_type -> meridian.v1.DropKeyspaceRequest
+	46,  // 85: meridian.v1.Admin.RestoreKeyspace:input_type -> meridian.v1.RestoreKeyspaceRequest
+	44,  // 86: meridian.v1.Admin.PurgeKeyspace:input_type -> meridian.v1.PurgeKeyspaceRequest
+	55,  // 87: meridian.v1.Admin.AlterKeyspace:input_type -> meridian.v1.AlterKeyspaceRequest
+	57,  // 88: meridian.v1.Admin.SetReplicas:input_type -> meridian.v1.SetReplicasRequest
+	58,  // 89: meridian.v1.Admin.SetLeaderZones:input_type -> meridian.v1.SetLeaderZonesRequest
+	61,  // 90: meridian.v1.Admin.SetQuota:input_type -> meridian.v1.SetQuotaRequest
+	63,  // 91: meridian.v1.Admin.ListQuotas:input_type -> meridian.v1.ListQuotasRequest
+	69,  // 92: meridian.v1.Admin.AdvanceEtcd:input_type -> meridian.v1.AdvanceEtcdRequest
+	71,  // 93: meridian.v1.Admin.AdvanceEtcdStore:input_type -> meridian.v1.AdvanceEtcdStoreRequest
+	78,  // 94: meridian.v1.Admin.ListEtcdStores:input_type -> meridian.v1.ListEtcdStoresRequest
+	84,  // 95: meridian.v1.Admin.SetEtcdUser:input_type -> meridian.v1.SetEtcdUserRequest
+	87,  // 96: meridian.v1.Admin.SetEtcdRole:input_type -> meridian.v1.SetEtcdRoleRequest
+	66,  // 97: meridian.v1.Admin.RecoverCluster:input_type -> meridian.v1.RecoverClusterRequest
+	89,  // 98: meridian.v1.Admin.ReportBackup:input_type -> meridian.v1.ReportBackupRequest
+	93,  // 99: meridian.v1.Admin.ReportRestore:input_type -> meridian.v1.ReportRestoreRequest
+	72,  // 100: meridian.v1.Admin.ImportEtcd:input_type -> meridian.v1.ImportEtcdRequest
+	97,  // 101: meridian.v1.Admin.VerifyCluster:input_type -> meridian.v1.VerifyClusterRequest
+	2,   // 102: meridian.v1.Admin.Init:output_type -> meridian.v1.InitReply
+	4,   // 103: meridian.v1.Admin.ClusterStatus:output_type -> meridian.v1.ClusterStatusReply
+	12,  // 104: meridian.v1.Admin.ListNodes:output_type -> meridian.v1.ListNodesReply
+	16,  // 105: meridian.v1.Admin.SetNodeStanding:output_type -> meridian.v1.SetNodeStandingReply
+	18,  // 106: meridian.v1.Admin.ReplaceNode:output_type -> meridian.v1.ReplaceNodeReply
+	9,   // 107: meridian.v1.Admin.RaiseFeatureLevel:output_type -> meridian.v1.RaiseFeatureLevelReply
+	7,   // 108: meridian.v1.Admin.RequireTls:output_type -> meridian.v1.RequireTlsReply
+	21,  // 109: meridian.v1.Admin.CreateKeyspace:output_type -> meridian.v1.CreateKeyspaceReply
+	30,  // 110: meridian.v1.Admin.ListKeyspaces:output_type -> meridian.v1.ListKeyspacesReply
+	33,  // 111: meridian.v1.Admin.GetKeyspace:output_type -> meridian.v1.GetKeyspaceReply
+	23,  // 112: meridian.v1.Admin.SplitPartition:output_type -> meridian.v1.SplitPartitionReply
+	25,  // 113: meridian.v1.Admin.MergePartition:output_type -> meridian.v1.MergePartitionReply
+	27,  // 114: meridian.v1.Admin.RecoverPartition:output_type -> meridian.v1.RecoverPartitionReply
+	37,  // 115: meridian.v1.Admin.ExplainPartition:output_type -> meridian.v1.ExplainPartitionReply
+	40,  // 116: meridian.v1.Admin.Diagnose:output_type -> meridian.v1.DiagnoseReply
+	52,  // 117: meridian.v1.Admin.ListUsers:output_type -> meridian.v1.ListUsersReply
+	54,  // 118: meridian.v1.Admin.SetUser:output_type -> meridian.v1.SetUserReply
+	43,  // 119: meridian.v1.Admin.DropKeyspace:output_type -> meridian.v1.DropKeyspaceReply
+	47,  // 120: meridian.v1.Admin.RestoreKeyspace:output_type -> meridian.v1.RestoreKeyspaceReply
+	45,  // 121: meridian.v1.Admin.PurgeKeyspace:output_type -> meridian.v1.PurgeKeyspaceReply
+	56,  // 122: meridian.v1.Admin.AlterKeyspace:output_type -> meridian.v1.AlterKeyspaceReply
+	60,  // 123: meridian.v1.Admin.SetReplicas:output_type -> meridian.v1.SetReplicasReply
+	59,  // 124: meridian.v1.Admin.SetLeaderZones:output_type -> meridian.v1.SetLeaderZonesReply
+	62,  // 125: meridian.v1.Admin.SetQuota:output_type -> meridian.v1.SetQuotaReply
+	64,  // 126: meridian.v1.Admin.ListQuotas:output_type -> meridian.v1.ListQuotasReply
+	70,  // 127: meridian.v1.Admin.AdvanceEtcd:output_type -> meridian.v1.AdvanceEtcdReply
+	70,  // 128: meridian.v1.Admin.AdvanceEtcdStore:output_type -> meridian.v1.AdvanceEtcdReply
+	79,  // 129: meridian.v1.Admin.ListEtcdStores:output_type -> meridian.v1.ListEtcdStoresReply
+	54,  // 130: meridian.v1.Admin.SetEtcdUser:output_type -> meridian.v1.SetUserReply
+	54,  // 131: meridian.v1.Admin.SetEtcdRole:output_type -> meridian.v1.SetUserReply
+	67,  // 132: meridian.v1.Admin.RecoverCluster:output_type -> meridian.v1.RecoverClusterReply
+	90,  // 133: meridian.v1.Admin.ReportBackup:output_type -> meridian.v1.ReportBackupReply
+	96,  // 134: meridian.v1.Admin.ReportRestore:output_type -> meridian.v1.ReportRestoreReply
+	77,  // 135: meridian.v1.Admin.ImportEtcd:output_type -> meridian.v1.ImportEtcdReply
+	98,  // 136: meridian.v1.Admin.VerifyCluster:output_type -> meridian.v1.VerifyClusterReply
+	102, // [102:137] is the sub-list for method output_type
+	67,  // [67:102] is the sub-list for method input_type
+	67,  // [67:67] is the sub-list for extension type_name
+	67,  // [67:67] is the sub-list for extension extendee
+	0,   // [0:67] is the sub-list for field type_name
 }
 
 func init() { file_meridian_v1_admin_proto_init() }
@@ -7646,19 +7736,19 @@ func file_meridian_v1_admin_proto_init() {
 	file_meridian_v1_types_proto_init()
 	file_meridian_v1_topology_proto_init()
 	file_meridian_v1_admin_proto_msgTypes[3].OneofWrappers = []any{}
-	file_meridian_v1_admin_proto_msgTypes[11].OneofWrappers = []any{}
-	file_meridian_v1_admin_proto_msgTypes[26].OneofWrappers = []any{}
-	file_meridian_v1_admin_proto_msgTypes[32].OneofWrappers = []any{}
-	file_meridian_v1_admin_proto_msgTypes[53].OneofWrappers = []any{}
-	file_meridian_v1_admin_proto_msgTypes[59].OneofWrappers = []any{}
-	file_meridian_v1_admin_proto_msgTypes[87].OneofWrappers = []any{}
+	file_meridian_v1_admin_proto_msgTypes[12].OneofWrappers = []any{}
+	file_meridian_v1_admin_proto_msgTypes[27].OneofWrappers = []any{}
+	file_meridian_v1_admin_proto_msgTypes[33].OneofWrappers = []any{}
+	file_meridian_v1_admin_proto_msgTypes[54].OneofWrappers = []any{}
+	file_meridian_v1_admin_proto_msgTypes[60].OneofWrappers = []any{}
+	file_meridian_v1_admin_proto_msgTypes[88].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_meridian_v1_admin_proto_rawDesc), len(file_meridian_v1_admin_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   102,
+			NumMessages:   103,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -1116,7 +1116,8 @@ type ListLeadersReply struct {
 	Hashed bool `protobuf:"varint,1,opt,name=hashed,proto3" json:"hashed,omitempty"`
 	// The ranges, in ascending order. The first one has an empty `start`, and each ends where the next one begins.
 	Ranges []*LeaderRange `protobuf:"bytes,2,rep,name=ranges,proto3" json:"ranges,omitempty"`
-	// The address of each node that `ranges` names, as host:port.
+	// The address of each node with a replica of the keyspace, as host:port. Nodes before release 0.6 list only those that
+	// `ranges` names.
 	Addresses     map[uint64]string `protobuf:"bytes,3,rep,name=addresses,proto3" json:"addresses,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -189,6 +189,7 @@ impl Queue {
         }
         state.bytes -= bytes;
         state.waits.begin();
+        state.waits.set_bytes(bytes);
         drop(state);
         self.emptied.notify_all();
         Some(taken)

@@ -12,6 +12,8 @@ use std::{
 /// The key of every 17th request is recorded. 17 is a prime number. So if the requests repeat a pattern of, say, 10
 /// keys, all of these keys are recorded in turn.
 const SAMPLE_EVERY: u64 = 17;
+/// So are the keys of the first requests after each report. A few large requests can fill a link, and need a split point too.
+const SAMPLED_FIRST: u64 = 64;
 
 /// The requests to one partition on this node since the last report, and the keys of some of them.
 #[derive(Debug, Default)]
@@ -19,7 +21,7 @@ pub struct TrafficCounters {
     reads: AtomicU64,
     writes: AtomicU64,
     bytes: AtomicU64,
-    /// Number of all requests so far, to choose the samples.
+    /// Number of all requests since the last report, to choose the samples.
     requests: AtomicU64,
     /// The first key of each of the latest sampled requests, the oldest request first.
     keys: Mutex<VecDeque<Bytes>>,
@@ -40,7 +42,8 @@ impl TrafficCounters {
 
     fn count(&self, key: &Bytes, bytes: u64) {
         self.bytes.fetch_add(bytes, Ordering::Relaxed);
-        if !self.requests.fetch_add(1, Ordering::Relaxed).is_multiple_of(SAMPLE_EVERY) {
+        let number = self.requests.fetch_add(1, Ordering::Relaxed);
+        if number >= SAMPLED_FIRST && !number.is_multiple_of(SAMPLE_EVERY) {
             return;
         }
         let mut keys = self.keys.lock();
@@ -58,6 +61,7 @@ impl TrafficCounters {
 
     /// The requests since the last call.
     pub(crate) fn take(&self) -> Traffic {
+        self.requests.store(0, Ordering::Relaxed);
         let [reads, writes, bytes] =
             [&self.reads, &self.writes, &self.bytes].map(|counter| counter.swap(0, Ordering::Relaxed));
         Traffic { reads, writes, bytes }
@@ -115,9 +119,13 @@ mod tests {
     #[test]
     fn the_keys_of_the_latest_sampled_requests_are_kept() {
         let counters = TrafficCounters::default();
-        let many = SAMPLE_EVERY * (SAMPLES_MAX as u64 + 2);
+        let many = SAMPLE_EVERY * (SAMPLES_MAX as u64 + 9);
         (0..many).for_each(|i| counters.read(&Bytes::copy_from_slice(&i.to_be_bytes()), 0));
-        let expected = (2..SAMPLES_MAX as u64 + 2).map(|i| Bytes::copy_from_slice(&(i * SAMPLE_EVERY).to_be_bytes()));
+        let expected = (9..SAMPLES_MAX as u64 + 9).map(|i| Bytes::copy_from_slice(&(i * SAMPLE_EVERY).to_be_bytes()));
         assert_eq!(counters.sampled_keys(), expected.collect::<Vec<_>>());
+        counters.take();
+        let few = ["a", "b", "c"].map(Bytes::from);
+        few.iter().for_each(|key| counters.read(key, 0));
+        assert!(counters.sampled_keys().ends_with(&few), "of few requests, all are sampled");
     }
 }

@@ -7,6 +7,7 @@
 use crate::limits::memory_use::MemoryUse;
 use meridian_base::key::{NodeId, PartitionId};
 use meridian_placement::diagnosis::{Checks, Kind, NodeFacts, Progress, Stage};
+use meridian_placement::pressure::{Pressure, Rebalancing};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Most nodes and most groups in a message.
@@ -110,6 +111,15 @@ pub(crate) struct Condition {
     /// The checks of its data.
     #[prost(message, optional, tag = "70")]
     pub(crate) checks: Option<Checks>,
+    /// What it is short of.
+    #[prost(message, optional, tag = "71")]
+    pub(crate) pressure: Option<Pressure>,
+    /// A number that the nodes on one machine have in common. 0: not known.
+    #[prost(uint64, tag = "72")]
+    pub(crate) machine: u64,
+    /// The progress of splits and moves, if it leads the placement driver.
+    #[prost(message, optional, tag = "73")]
+    pub(crate) rebalancing: Option<Rebalancing>,
 }
 
 /// A [`Progress`].
@@ -235,6 +245,8 @@ impl Condition {
             host: self.is_host_checked.then(|| Kind::of_host().filter_map(told).collect()),
             settings: self.settings.clone(),
             checks: self.checks.clone(),
+            pressure: self.pressure,
+            rebalancing: self.rebalancing,
             ..NodeFacts::default()
         }
     }

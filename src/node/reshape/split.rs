@@ -26,17 +26,22 @@ use crate::{
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use meridian_base::{
     error::{Error, Outcome, Reason},
+    feature::Level,
     key::{DRIVER, NodeId, PartitionId, position},
 };
 use meridian_env as env;
 use meridian_kv as kv;
-use meridian_placement::{self as placement, Command, Map, SplitBy, SplitProposal, planner::split_point_by_work};
+use meridian_placement::{
+    self as placement, Command, Map, SplitBy, SplitProposal, planner::split_point_by_work,
+    planner::splits::NoSplitPoint,
+};
 use meridian_raft::LeadershipCheck;
 use meridian_transport::{
     Kind,
     endpoint::{Reply, Service},
 };
 use std::{
+    collections::BTreeSet,
     sync::{Arc, Weak},
     time::Duration,
 };
@@ -77,7 +82,7 @@ const BY_WORK: u8 = u8::MAX;
 // split, or the reason why not.
 const SPLIT_AT: u8 = 0;
 const SPLIT_USELESS: u8 = 1;
-/// Only for a question with bytes. Its epoch is 0.
+/// Its epoch is 0. Releases before 0.6 take it for [`SPLIT_USELESS`].
 const SPLIT_LATER: u8 = 2;
 
 /// Chooses the key at which to split a partition that this node leads, or says why a split would not help.
@@ -93,12 +98,7 @@ impl Service for SplitPointService {
         }
         // In a task of its own, because it reads every row and would delay the frames that follow.
         env::spawn(async move {
-            let by = if by == BY_BYTES { SplitBy::Bytes } else { SplitBy::Work };
-            let (bounds, at) = split_point(&here, by);
-            reply.send(match if by == SplitBy::Work { node.cpu.check_busy().and(at) } else { at } {
-                Ok(at) => answer(SPLIT_AT, bounds, &at),
-                Err(why) => answer(SPLIT_USELESS, bounds, why.as_bytes()),
-            });
+            reply.send(if by == BY_BYTES { answer_by_bytes(&here) } else { answer_by_work(&node, &here) });
         });
     }
 }
@@ -116,12 +116,27 @@ fn reason_to_wait(here: &Partition, bytes_min: u64) -> Option<&'static str> {
     }
 }
 
-/// The epoch of the partition's bounds, and the position at which to split it or the reason why a split would not help.
-fn split_point(here: &Partition, by: SplitBy) -> (u64, Result<Bytes, String>) {
-    if by == SplitBy::Bytes {
-        let (bounds, at) = here.group().read(|machine, _| (machine.store().epoch(), machine.store().split_point()));
-        return (bounds, at.ok_or_else(|| "it has no two rows to split between".to_owned()));
+fn answer_by_bytes(here: &Partition) -> Bytes {
+    match here.group().read(|machine, _| (machine.store().epoch(), machine.store().split_point())) {
+        (bounds, Some(at)) => answer(SPLIT_AT, bounds, &at),
+        (bounds, None) => answer(SPLIT_USELESS, bounds, b"it has no two rows to split between"),
     }
+}
+
+fn answer_by_work(node: &Node, here: &Partition) -> Bytes {
+    // A placement driver before release 0.6 knows no pressure, and leaves this check to the leader.
+    if !node.feature_level().is_at_least(Level::SIXTH) && node.conditions.told_here(|own| own.pressure.is_none()) {
+        return answer(SPLIT_LATER, 0, b"its leader is not overloaded");
+    }
+    match middle_of_work(here) {
+        (bounds, Ok(at)) => answer(SPLIT_AT, bounds, &at),
+        (_, Err(why @ NoSplitPoint::Unknown)) => answer(SPLIT_LATER, 0, why.to_string().as_bytes()),
+        (bounds, Err(why)) => answer(SPLIT_USELESS, bounds, why.to_string().as_bytes()),
+    }
+}
+
+/// The epoch of the partition's bounds, and the position that divides its requests into halves.
+pub(crate) fn middle_of_work(here: &Partition) -> (u64, Result<Bytes, NoSplitPoint>) {
     let bounds_of = |machine: &PartitionMachine| {
         let store = machine.store();
         (store.epoch(), store.layout(), store.span().clone())
@@ -130,21 +145,24 @@ fn split_point(here: &Partition, by: SplitBy) -> (u64, Result<Bytes, String>) {
     let mut positions: Vec<Bytes> = here.counters().sampled_keys().iter().map(|key| position(layout, key)).collect();
     // Some samples may be older than the latest split and lie in the other half.
     positions.retain(|at| span.contains(at));
-    (bounds, split_point_by_work(&span, &positions).map_err(|useless| useless.to_string()))
+    (bounds, split_point_by_work(&span, &positions))
 }
 
-/// Starts the splits that the placement driver's leader plans now. Each runs as a task of its own.
-pub(crate) fn start_planned(node: &Arc<Node>, map: &Map, health: &placement::Liveness) {
-    let planned = {
+/// Starts the splits that the placement driver's leader plans now. Each runs as a task of its own. Returns the
+/// partitions that are due for a split, now or soon.
+pub(crate) fn start_planned(node: &Arc<Node>, map: &Map, health: &placement::Liveness) -> BTreeSet<PartitionId> {
+    let (planned, due) = {
         let mut state = node.soft_state.lock();
         let now_ms = state.now_ms();
         let state = &mut *state;
-        state.splits.plan(map, health, &state.loads, now_ms)
+        let planned = state.splits.plan(map, health, &state.loads, now_ms);
+        (planned, state.splits.due(now_ms))
     };
     for split in planned {
         let node = Arc::clone(node);
         env::spawn(async move { run_planned(&node, &split).await });
     }
+    due
 }
 
 async fn run_planned(node: &Node, split: &SplitProposal) {
@@ -269,7 +287,8 @@ async fn ask_split_point(
                 }
                 let why = String::from_utf8_lossy(&answer);
                 if kind == SPLIT_LATER {
-                    if Instant::now() + 2 * ASK_AGAIN_AFTER >= deadline {
+                    // The planner proposes a split for work again if it is still needed.
+                    if by == SplitBy::Work || Instant::now() + 2 * ASK_AGAIN_AFTER >= deadline {
                         let error = Error::new(Reason::DeadlineExceeded, format!("partition {id}: {why}"));
                         return Err(error.outcome(Outcome::NotApplied));
                     }

@@ -156,7 +156,9 @@ fn watch_others(node: &Node, map: &placement::Map, others: &BTreeSet<NodeId>, fo
     for (id, _) in node.damage.stopped.all().into_keys() {
         behind.entry(id).or_default().insert(node.id());
     }
+    let leads_driver = node.driver_group().is_some_and(|group| group.is_leader());
     node.conditions.update(|own| {
+        own.rebalancing.take_if(|_| !leads_driver);
         own.ahead = ahead;
         own.is_stopping = Some(node.hands_over());
         own.runs_ms = node.liveness.runs_for().as_millis() as u64;

@@ -3,7 +3,7 @@
 //!
 //! A lost report does not matter, because the next one replaces it.
 
-use crate::{Node, machines::DriverMachine};
+use crate::{Node, Served, machines::DriverMachine};
 use bytes::Bytes;
 use meridian_base::{
     feature::Level,
@@ -86,15 +86,12 @@ pub(crate) async fn run(node: Weak<Node>) {
     let mut ticks = interval(REPORT_EVERY);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut last = Instant::now();
-    let mut cpu_last = node.upgrade().map_or(Duration::ZERO, |this| this.clock.cpu());
     loop {
         let now = ticks.tick().await;
         let Some(this) = node.upgrade() else { return };
         let elapsed = now.duration_since(last);
         let loads = measure(&this, elapsed);
-        let cpu = this.clock.cpu();
-        this.cpu.record(cpu.saturating_sub(cpu_last), elapsed);
-        (last, cpu_last) = (now, cpu);
+        last = now;
         let Some(leader) = this.routing.leader(DRIVER) else { continue };
         let map = this.routing.map();
         // No report will replace the load of a partition that is gone.
@@ -115,6 +112,7 @@ pub(crate) async fn run(node: Weak<Node>) {
 fn measure(node: &Node, elapsed: Duration) -> Vec<(PartitionId, PartitionLoad)> {
     let reports_answers = node.feature_level().is_at_least(Level::SIXTH);
     let mut loads = Vec::new();
+    let mut served = Served::default();
     let mut all = node.figures.lock();
     let before = std::mem::take(&mut *all);
     for partition in node.partitions() {
@@ -123,16 +121,19 @@ fn measure(node: &Node, elapsed: Duration) -> Vec<(PartitionId, PartitionLoad)> 
         figures.is_leader = partition.group().is_leader();
         figures.reads = figures.reads.saturating_add(traffic.reads);
         figures.writes = figures.writes.saturating_add(traffic.writes);
+        let [reads_per_s, writes_per_s, traffic_per_s] = traffic.per_second(elapsed);
+        let rates = PartitionLoad { reads_per_s, writes_per_s, traffic_per_s, ..PartitionLoad::default() };
+        served.add(partition.id, &rates);
         if figures.is_leader {
             let crate::Gauges { bytes, rows, session_bytes, .. } = partition.gauges();
             let answer_bytes = if reports_answers { session_bytes } else { 0 };
             (figures.bytes, figures.rows) = (bytes, rows);
-            let [reads_per_s, writes_per_s, traffic_per_s] = traffic.per_second(elapsed);
-            let load = PartitionLoad { bytes, rows, reads_per_s, writes_per_s, traffic_per_s, answer_bytes };
+            let load = PartitionLoad { bytes, rows, answer_bytes, ..rates };
             loads.push((partition.id, load));
         }
         all.insert(partition.id, figures);
     }
+    *node.served.lock() = served;
     loads
 }
 

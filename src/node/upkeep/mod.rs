@@ -12,6 +12,7 @@ pub(crate) mod load_reports;
 mod memory;
 pub(crate) mod news;
 pub(crate) mod pings;
+mod pressure;
 pub(crate) mod progress;
 pub(crate) mod retention;
 mod settings;

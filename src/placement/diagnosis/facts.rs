@@ -1,6 +1,7 @@
 //! What a node knows about the state of the cluster besides the map.
 
 use super::{checks::Checks, kinds::Kind, progress::Progress};
+use crate::pressure::{Pressure, Rebalancing};
 use meridian_base::key::{NodeId, PartitionId};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -89,6 +90,10 @@ pub struct NodeFacts {
     pub settings: Vec<u64>,
     /// The checks of its data. `None` if its release is older.
     pub checks: Option<Checks>,
+    /// What it is short of.
+    pub pressure: Option<Pressure>,
+    /// The progress of splits and moves, if it leads the placement driver.
+    pub rebalancing: Option<Rebalancing>,
 }
 
 impl NodeFacts {
@@ -126,6 +131,8 @@ impl Default for NodeFacts {
             host: None,
             settings: Vec::new(),
             checks: None,
+            pressure: None,
+            rebalancing: None,
         }
     }
 }
@@ -135,6 +142,12 @@ impl Facts {
     #[must_use]
     pub fn contact(&self, node: NodeId) -> Contact {
         self.nodes.get(&node).map_or(Contact::Silent { for_ms: 0 }, |known| known.contact)
+    }
+
+    /// How far the cluster has come in spreading rows and work. `None` while nothing is split or moved.
+    #[must_use]
+    pub fn rebalancing(&self) -> Option<Rebalancing> {
+        self.nodes.values().filter(|known| known.contact == Contact::Heard).find_map(|known| known.rebalancing)
     }
 
     /// Whether the node that looks has just started.

@@ -145,6 +145,8 @@ kinds! {
     FarQuorum = "far_quorum", "networks.md#a-far-quorum", Outage => OUTAGE, Warning => alert("MeridianQuorumTooFar", "2m");
     /// Nodes have more to send than their links carry.
     FullLink = "full_link", "networks.md#a-full-link", Problem => PROBLEM, Warning => alert("MeridianLinkFull", "5m");
+    /// Nodes have been short of CPU, link or disk for a minute, and no split or move relieves them.
+    Overloaded = "overloaded", "growth.md#a-node-stays-overloaded", Warning => None;
     /// Nodes lose the leadership of the same groups again and again.
     FrequentElections = "frequent_elections", "nodes.md#leaders-move-again-and-again",
         Warning => alert("MeridianFrequentElections", "1m");

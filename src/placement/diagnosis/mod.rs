@@ -13,6 +13,7 @@
 //! | [`kinds`] | the table of all kinds of findings, with their alerts |
 //! | [`findings`] | the sentences for users |
 //! | `causes` | the findings about hung disks, full and long links, and frequent elections |
+//! | `overload` | the findings about nodes that stay short of CPU, link or disk |
 //! | [`progress`] | how far a node has come with its start or its transfers |
 //! | `loading` | the findings about such nodes |
 //! | `host` | the findings about the surroundings of nodes |
@@ -34,6 +35,7 @@ mod host;
 pub mod kinds;
 mod leader_zones;
 mod loading;
+mod overload;
 mod partition;
 pub mod progress;
 mod rebuild;
@@ -56,7 +58,7 @@ pub use settings::SharedSetting;
 pub use view::{Availability, View};
 pub use words::time as duration_text;
 
-use super::map::Map;
+use super::{map::Map, pressure::Rebalancing};
 use meridian_base::{key::NodeId, words::counted};
 use std::collections::BTreeSet;
 
@@ -71,6 +73,8 @@ pub struct Diagnosis {
     pub alive: BTreeSet<NodeId>,
     /// The checks of the data.
     pub checks: CheckSummary,
+    /// The progress of splits and moves.
+    pub rebalancing: Option<Rebalancing>,
 }
 
 /// Examines the cluster as if the nodes in `lost` had failed, too.
@@ -84,12 +88,13 @@ pub fn diagnose(map: &Map, facts: &Facts, lost: &BTreeSet<NodeId>) -> Diagnosis 
     findings.extend(damage::all(&view));
     findings.extend(loading::all(&view));
     findings.extend(findings::all(&view, &figures));
+    findings.extend(overload::all(&view));
     findings.extend(etcd::watches(&view));
     findings.extend(leader_zones::all(&view));
     findings.extend(settings::all(&view));
     findings.sort_by_key(|finding| finding.level);
     let alive = view.alive.into_iter().filter(|node| facts.contact(*node) != Contact::NotYet).collect();
-    Diagnosis { figures, findings, alive, checks: CheckSummary::of(facts) }
+    Diagnosis { figures, findings, alive, checks: CheckSummary::of(facts), rebalancing: facts.rebalancing() }
 }
 
 impl Diagnosis {

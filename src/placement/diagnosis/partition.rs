@@ -52,6 +52,7 @@ pub fn explain(view: &View<'_>, partition: &Partition) -> Vec<String> {
     if view.disputed.contains(&partition.id) {
         found.push("its replicas differ: see `meridian cluster doctor`".to_owned());
     }
+    found.extend(super::overload::explain(view, partition));
     found.extend(change(partition));
     let (wanted, planned) = (wanted(view, partition), partition.target.len());
     if partition.id != DRIVER && planned < wanted {

@@ -532,3 +532,27 @@ fn the_age_of_the_checks_is_that_of_the_oldest_and_warns_after_a_week() {
     let findings = Vec::from_iter(found.findings.into_iter().map(|one| (one.kind, one.nodes)));
     assert_eq!(findings, [(Kind::CheckOverdue, vec![NodeId(2)])]);
 }
+
+#[test]
+fn lasting_pressure_is_named_with_its_remedy_unless_work_is_being_spread() {
+    use crate::pressure::{Obstacle, Pressure, Rebalancing, Resource};
+    let state = cluster_of(3);
+    let mut facts = facts(&state);
+    let lasting = |resource| Pressure { is_lasting: true, ..Pressure::of(resource) };
+    on(&mut facts, 1).pressure = Some(lasting(Resource::Disk));
+    on(&mut facts, 2).pressure = Some(Pressure::of(Resource::Disk));
+    on(&mut facts, 3).pressure = Some(lasting(Resource::Core));
+    let warnings = found(&state, &facts).warnings();
+    assert!(
+        matches!(&warnings[..], [one] if one.starts_with("n1 is short of disk bandwidth. Add nodes")),
+        "{warnings:?}"
+    );
+    on(&mut facts, 2).rebalancing = Some(Rebalancing { spread_percent: 50, moving: 1, splitting: 2 });
+    on(&mut facts, 3).pressure = Some(Pressure { obstacle: Obstacle::MovingKeys.into(), ..lasting(Resource::Cpu) });
+    let found = found(&state, &facts);
+    assert!(matches!(&found.warnings()[..], [one] if one.contains("--layout hashed")), "{found:?}");
+    assert_eq!(
+        found.rebalancing.unwrap().to_string(),
+        "50 % of the data is in place; 1 partition moving, 2 to be split"
+    );
+}

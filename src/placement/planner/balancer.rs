@@ -9,6 +9,8 @@
 //! those that the ring would place on the receiving node. A preferred leader is changed by the order of the target
 //! alone, so no data is copied. Before all that comes that no node gets too many [partners](crate::ring::partnerships).
 //!
+//! While a node is [pressed](crate::pressure), `relief` chooses the steps instead. It weighs all measures together.
+//!
 //! The balancer remembers since when nodes have been out of balance, and which partitions it moved lately. This
 //! prevents moves because of short peaks. The memory may be lost at any time.
 //!
@@ -19,21 +21,25 @@
 //! * a step never leaves a partition in fewer zones;
 //! * it takes no preferred leader out of the [zones of its keyspace](crate::leader_zones), and no last replica out of
 //!   one of them. It leaves a partition alone that is yet to be moved there. So it never undoes a step of `plan_members`;
-//! * after a step for the load, the receiving node has less than the giving node had before, by at least [`GAIN_MIN`]
+//! * it moves no replica of a partition that is due for a split, because the halves may belong on different nodes;
+//! * without pressure, after a step for the load, the receiving node has less than the giving node had before, by at least [`GAIN_MIN`]
 //!   of a share ([`WORK_GAIN_MIN`] for work). So the sum of the squared loads falls;
 //! * a step that spreads a partition over zones may load the receiving node more than that. But no step for the load
 //!   puts the replicas back into one zone. So the balancer comes to an end if loads do not change;
-//! * it moves a replica of a partition at most once in [`COOLDOWN_MS`], and likewise its leader.
+//! * a replica that it has moved stays for [`COOLDOWN_MS`], unless further nodes join.
 
 mod cluster_load;
+mod relief;
 
 use super::{members::set_target, times_for};
 use crate::{
-    command::Step, decisions::Decision, liveness::Liveness, load::Loads, ring::partnerships::PARTNERS_MAX, state::State,
+    command::Step, decisions::Decision, liveness::Liveness, load::Loads, pressure::Rebalancing,
+    ring::partnerships::PARTNERS_MAX, state::State,
 };
 use cluster_load::ClusterLoad;
 use meridian_base::key::{NodeId, PartitionId};
-use std::collections::BTreeMap;
+use relief::Relief;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Most moves of replicas that are under way at one time, in all partitions together, for each 64 nodes.
 pub const MOVES_MAX: usize = 16;
@@ -43,14 +49,14 @@ pub const MOVES_PER_NODE_MAX: usize = 2;
 pub const LEADERS_PER_CALL_MAX: usize = 8;
 /// A node must be out of balance for this long before anything is moved.
 pub const HOLD_MS: u64 = 3_000;
-/// A partition that was moved is not moved again for this long.
+/// A replica or a preferred leader that was moved is not moved again for this long.
 pub const COOLDOWN_MS: u64 = 300_000;
 /// Least gain of a step, as a part of a node's share.
 pub const GAIN_MIN: f64 = 0.05;
 /// The same for work, which changes more than bytes.
 pub const WORK_GAIN_MIN: f64 = 0.1;
-/// If a node's share of the work is less than this many requests per second, nothing is moved because of work. This is
-/// about a tenth of a CPU core.
+/// If a node's share of the work is less than this many requests per second, only pressure moves replicas because of work.
+/// This is about a tenth of a CPU core.
 pub const WORK_MIN: f64 = 5_000.0;
 /// Most nodes of one zone that are considered as the other end of a move.
 const ENDS_PER_ZONE_MAX: usize = 8;
@@ -143,8 +149,15 @@ pub struct Balancer {
     move_limits: MoveLimits,
     /// Nodes out of balance, by measure. The flag says whether the node has too much.
     imbalances: BTreeMap<(Measure, bool, NodeId), Imbalance>,
-    /// When a replica of a partition (false) or its preferred leader (true) was last moved.
-    moved_ms: BTreeMap<(PartitionId, bool), u64>,
+    /// When each replica was moved to its node.
+    moved_ms: BTreeMap<(PartitionId, NodeId), u64>,
+    /// When the preferred leader of each partition was changed.
+    led_ms: BTreeMap<PartitionId, u64>,
+    /// The node that has joined last.
+    newest: Option<NodeId>,
+    due_for_split: BTreeSet<PartitionId>,
+    relief: Relief,
+    progress: Rebalancing,
 }
 
 impl Balancer {
@@ -157,31 +170,66 @@ impl Balancer {
     /// The next moves. Empty if every node is near its share, or no move would bring it nearer. `now_ms` comes from any
     /// clock that never goes back.
     pub fn plan(&mut self, state: &State, liveness: &Liveness, loads: &Loads, now_ms: u64) -> Vec<Decision> {
-        self.moved_ms.retain(|_, at| now_ms.saturating_sub(*at) < COOLDOWN_MS);
-        let mut cluster = ClusterLoad::new(state, liveness, loads, &self.moved_ms);
+        self.end_cooldowns(state, liveness, now_ms);
+        let mut cluster = ClusterLoad::new(state, liveness, loads, self);
         let mut decisions = Vec::new();
         let (MoveLimits { moves_max, leaders_max, .. }, times) = (self.move_limits, times_for(cluster.ring.len()));
         let limits = MoveLimits { moves_max: moves_max * times, leaders_max: leaders_max * times, ..self.move_limits };
         Pass { cluster: &mut cluster, liveness, measure: Measure::Bytes, limits, decisions: &mut decisions }
             .spread_over_zones();
-        for measure in Measure::ALL {
-            let (over, under) = (
-                self.imbalanced_nodes(&cluster, measure, true, now_ms),
-                self.imbalanced_nodes(&cluster, measure, false, now_ms),
-            );
-            let mut pass = Pass { cluster: &mut cluster, liveness, measure, limits, decisions: &mut decisions };
-            pass.relieve(over);
-            pass.fill(under);
+        if cluster.is_pressed {
+            self.imbalances.clear();
+            let pass =
+                Pass { cluster: &mut cluster, liveness, measure: Measure::Bytes, limits, decisions: &mut decisions };
+            self.relief.plan(pass, loads, now_ms);
+        } else {
+            for measure in Measure::ALL {
+                let over = self.imbalanced_nodes(&cluster, measure, true, now_ms);
+                let under = self.imbalanced_nodes(&cluster, measure, false, now_ms);
+                let mut pass = Pass { cluster: &mut cluster, liveness, measure, limits, decisions: &mut decisions };
+                pass.relieve(over);
+                pass.fill(under);
+            }
         }
-        let moved = |decision: &Decision| {
-            let Step::SetTarget { partition, nodes, .. } = &decision.step else { return None };
-            let known = state.map().partition(*partition)?;
-            // A step without a new node only changes the preferred leader.
-            let leader = nodes.iter().all(|node| known.target.iter().any(|replica| replica.node == *node));
-            Some((*partition, leader))
-        };
-        self.moved_ms.extend(decisions.iter().filter_map(moved).map(|key| (key, now_ms)));
+        decisions.iter().for_each(|decision| self.begin_cooldowns(state, decision, now_ms));
+        self.progress = Rebalancing { splitting: self.due_for_split.len() as u64, ..cluster.progress() };
         decisions
+    }
+
+    /// Names the partitions that are [due for a split](super::SplitPlanner::due). The next plans leave their replicas alone.
+    pub fn wait_for_splits(&mut self, due: BTreeSet<PartitionId>) {
+        self.due_for_split = due;
+    }
+
+    /// How far the cluster had come at the last plan. `None` if nothing was moving or due for a split.
+    #[must_use]
+    pub fn progress(&self) -> Option<Rebalancing> {
+        Some(self.progress).filter(|progress| progress.moving + progress.splitting > 0)
+    }
+
+    fn end_cooldowns(&mut self, state: &State, liveness: &Liveness, now_ms: u64) {
+        let newest = state.map().nodes().keys().copied().max();
+        if newest > self.newest {
+            self.newest = newest;
+            self.moved_ms.clear();
+            self.led_ms.clear();
+        }
+        let leader_ms =
+            if liveness.pressures.is_placement_relevant() { relief::LEADER_COOLDOWN_MS } else { COOLDOWN_MS };
+        self.moved_ms.retain(|_, at| now_ms.saturating_sub(*at) < COOLDOWN_MS);
+        self.led_ms.retain(|_, at| now_ms.saturating_sub(*at) < leader_ms);
+    }
+
+    fn begin_cooldowns(&mut self, state: &State, decision: &Decision, now_ms: u64) {
+        let Step::SetTarget { partition, nodes, .. } = &decision.step else { return };
+        let Some(known) = state.map().partition(*partition) else { return };
+        if let Some(new) = nodes.iter().find(|node| known.target.iter().all(|replica| replica.node != **node)) {
+            self.moved_ms.insert((*partition, *new), now_ms);
+            // The new member may be the better leader.
+            self.led_ms.remove(partition);
+        } else {
+            self.led_ms.insert(*partition, now_ms);
+        }
     }
 
     /// The nodes that have been out of balance for at least [`HOLD_MS`], the worst first. With `above`, those with too
@@ -241,7 +289,7 @@ impl Pass<'_, '_> {
             let crowd = |slot: &usize| self.cluster.in_zone_of(item, *slot);
             // Of several replicas in this zone, take the last in the target, so that the preferred leader stays.
             let Some(from) = this.on.iter().copied().max_by_key(crowd).filter(|from| crowd(from) > 1) else { continue };
-            if !this.movable[0] || !self.has_room(from) {
+            if !this.may_leave(from) || !self.has_room(from) {
                 continue;
             }
             let (node_loads, crowd_from) = (&self.cluster.node_loads[Measure::Bytes as usize], crowd(&from));
@@ -334,10 +382,14 @@ impl Pass<'_, '_> {
 
     fn decide(&mut self, item: usize, from: usize, to: usize, why: String) {
         self.cluster.record_move(item, from, to, self.measure);
+        self.push_target(item, self.measure == Measure::Leaders, why);
+    }
+
+    /// Adds the step that gives a partition the nodes on which it is counted now.
+    fn push_target(&mut self, item: usize, has_same_nodes: bool, why: String) {
         let partition = self.cluster.items[item].partition;
         let nodes = self.cluster.items[item].on.iter().map(|slot| self.cluster.node(*slot)).collect();
-        if self.measure == Measure::Leaders {
-            // The same members in another order.
+        if has_same_nodes {
             let step = Step::SetTarget { partition: partition.id, epoch: partition.epoch, nodes };
             self.decisions.push(Decision { step, why });
         } else {

@@ -15,7 +15,7 @@
 
 use crate::{
     limits::MERGE_BYTES_MAX,
-    load::{Loads, PartitionLoad},
+    load::{Loads, PartitionLoad, REQUEST_BYTES},
     map::Map,
     partition::Partition,
 };
@@ -28,6 +28,8 @@ pub const MERGE_AFTER_MS_DEFAULT: u64 = 3_600_000;
 pub const SMALL_PART: u64 = 4;
 /// A partition is idle up to this many requests per second.
 pub const IDLE_REQUESTS: u32 = 10;
+/// And up to this many bytes per second. Few requests can fill a link.
+const IDLE_BYTES: u64 = IDLE_REQUESTS as u64 * REQUEST_BYTES;
 /// Most merges proposed by one call. During a merge, clients of one partition wait for a moment.
 pub const MERGES_PER_CALL_MAX: usize = 2;
 /// The wait for a merge doubles with each failure after the first, up to this many times.
@@ -111,7 +113,8 @@ impl MergePlanner {
 /// The load of a partition, if it may be merged.
 fn idle_load(partition: &Partition, loads: &Loads) -> Option<PartitionLoad> {
     let load = *loads.0.get(&partition.id)?;
-    let idle = load.reads_per_s.saturating_add(load.writes_per_s) <= IDLE_REQUESTS;
+    let idle = load.reads_per_s.saturating_add(load.writes_per_s) <= IDLE_REQUESTS
+        && u64::from(load.traffic_per_s) <= IDLE_BYTES;
     let was_split = partition.epoch.bounds > AS_CREATED && partition.id != DRIVER;
     (idle && was_split && partition.is_stable()).then_some(load)
 }

@@ -22,6 +22,7 @@ mod leader_zones;
 pub mod members;
 pub mod merges;
 pub mod split_size;
+mod split_work;
 pub mod splits;
 mod surplus;
 
@@ -36,5 +37,7 @@ const fn times_for(nodes: usize) -> usize {
     if nodes == 0 { 1 } else { nodes.div_ceil(64) }
 }
 
+#[cfg(test)]
+mod growth_tests;
 #[cfg(test)]
 mod partners_tests;

@@ -4,11 +4,7 @@
 //!
 //! * **Size:** its rows have at least `split_bytes` bytes. If this setting is `auto`, the size follows the cluster, see
 //!   [`split_size`](super::split_size).
-//! * **Work:** its leader does so much that some node has too much work even if the balancer places all leaders as well
-//!   as it can. Example: of three nodes, one leads a partition with 20,000 requests per second, and all other
-//!   partitions together have 10,000. No placement of leaders helps. But once the busy partition is split, two nodes
-//!   can lead its halves. Partitions are not split for work without need, because many small partitions cost more CPU
-//!   time than few large ones.
+//! * **Work:** a node is short of a resource, and other nodes could lead the halves. See `split_work`.
 //!
 //! The planner only names the partition and the reason. The leader of the partition chooses the split point, as it has
 //! the rows and a sample of the requested keys ([`split_point_by_work`]). It may answer that no split helps, for
@@ -19,11 +15,10 @@
 //!
 //! Invariants:
 //! * a partition is split only while no other change of it is under way, and not twice within [`AGAIN_MS`];
-//! * no partition is split for its work if there is only one node, or if the work is below
-//!   [`super::balancer::WORK_MIN`].
+//! * no partition is split for its work unless a node is [pressed](crate::pressure).
 
-use super::balancer::WORK_MIN;
 use super::split_size::{ClusterSize, HASHED_BYTES_MAX, SizeLimit};
+use super::split_work::{PartitionWork, too_busy};
 use crate::{
     liveness::Liveness,
     load::{Loads, PartitionLoad},
@@ -31,16 +26,11 @@ use crate::{
     partition::Partition,
 };
 use bytes::Bytes;
-use meridian_base::key::{DRIVER, PartitionId, Span};
-use std::{
-    cmp::Reverse,
-    collections::{BTreeMap, BinaryHeap},
-};
+use meridian_base::key::{DRIVER, NodeId, PartitionId, Span};
+use std::collections::{BTreeMap, BTreeSet};
 
-/// A node has too much work above this multiple of its share.
-pub const SPREAD_MAX: f64 = 1.2;
-/// If a node has too much work, partitions above this part of a node's share are split.
-pub const SHARE_MAX: f64 = 0.25;
+/// The balancer waits at most this long for the split of a partition.
+const DUE_MS_MAX: u64 = 30_000;
 /// A partition is split for its work only after it has been too busy for this long.
 pub const BUSY_MS: u64 = 5_000;
 /// A partition is not split again for this long, so that its leader first reports its new size and load.
@@ -89,8 +79,10 @@ pub struct SplitProposal {
 pub struct SplitPlanner {
     /// `None`: the size follows the cluster.
     split_bytes: Option<u64>,
-    /// Since when each partition has been too busy.
-    busy_since_ms: BTreeMap<PartitionId, u64>,
+    /// Since when each partition has been too busy or too large.
+    due_since_ms: BTreeMap<PartitionId, u64>,
+    /// Partitions for which the last attempt found no split point.
+    indivisible: BTreeSet<PartitionId>,
     /// Until when each partition is ignored, for [`SplitBy::Bytes`] and for [`SplitBy::Work`].
     ignored_until_ms: BTreeMap<PartitionId, [u64; 2]>,
 }
@@ -99,20 +91,30 @@ impl SplitPlanner {
     /// A planner that splits partitions of at least `split_bytes` bytes. With `None`, the size follows the cluster.
     #[must_use]
     pub const fn new(split_bytes: Option<u64>) -> Self {
-        Self { split_bytes, busy_since_ms: BTreeMap::new(), ignored_until_ms: BTreeMap::new() }
+        Self {
+            split_bytes,
+            due_since_ms: BTreeMap::new(),
+            indivisible: BTreeSet::new(),
+            ignored_until_ms: BTreeMap::new(),
+        }
     }
 
     /// The splits to start now, the most urgent first. `now_ms` comes from any clock that never goes back.
     pub fn plan(&mut self, map: &Map, liveness: &Liveness, loads: &Loads, now_ms: u64) -> Vec<SplitProposal> {
         self.ignored_until_ms.retain(|_, until| until.iter().any(|until| *until > now_ms));
-        self.busy_since_ms.retain(|id, _| map.partition(*id).is_some());
+        self.due_since_ms.retain(|id, _| map.partition(*id).is_some());
+        self.indivisible.retain(|id| map.partition(*id).is_some());
         let known = |id: &PartitionId| map.partition(*id).filter(|known| known.id != DRIVER);
         let all: Vec<(&Partition, &PartitionLoad)> =
             loads.0.iter().filter_map(|(id, load)| Some((known(id)?, load))).collect();
         let nodes = map.nodes().values().filter(|node| node.standing.takes_replicas() && liveness.is_alive(node.id));
         let nodes = nodes.count();
-        let (share, overfull) = spread(all.iter().map(|(_, load)| work(load)), nodes);
-        let work_max = if overfull == 0 { f64::INFINITY } else { (share * SHARE_MAX).max(WORK_MIN) };
+        let works = all.iter().map(|(partition, load)| PartitionWork {
+            partition,
+            work: load.request_work(),
+            is_divisible: !self.indivisible.contains(&partition.id) && !map.is_for_etcd(partition.keyspace),
+        });
+        let busy = too_busy(works.collect(), &liveness.pressures.relievable(), nodes);
         let cluster = ClusterSize::new(map, loads, nodes);
         let mut proposals: Vec<(f64, SplitProposal)> = Vec::new();
         for (partition, load) in all {
@@ -120,18 +122,11 @@ impl SplitPlanner {
                 continue;
             }
             let size_limit = self.split_bytes.map_or_else(|| cluster.limit(partition), |bytes| (bytes, ""));
-            let proposal = self.propose(partition.id, load, size_limit, work_max, now_ms);
+            let proposal = self.propose(partition.id, load, size_limit, busy.get(&partition.id).copied(), now_ms);
             proposals.extend(proposal.filter(|_| partition.is_stable()));
         }
         proposals.sort_by(|(a, _), (b, _)| b.total_cmp(a));
-        // One split for each node with too much work. The next calls see whether that was enough.
-        let mut left = overfull;
         let mut proposals: Vec<SplitProposal> = proposals.into_iter().map(|(_, proposal)| proposal).collect();
-        proposals.retain(|proposal| {
-            let granted = proposal.by == SplitBy::Bytes || left > 0;
-            left -= usize::from(granted && proposal.by == SplitBy::Work);
-            granted
-        });
         let (mut bytes, times) = (0, super::times_for(nodes));
         let is_next = |proposal: &&SplitProposal| {
             let before = bytes;
@@ -146,70 +141,56 @@ impl SplitPlanner {
         proposals
     }
 
-    /// The split of one partition and its urgency, if it should be split.
+    /// The split of one partition and its urgency, if it should be split. `pressed` is the node for which it is too busy.
     fn propose(
         &mut self,
         id: PartitionId,
         load: &PartitionLoad,
         (size_max, size_reason): SizeLimit,
-        work_max: f64,
+        pressed: Option<NodeId>,
         now_ms: u64,
     ) -> Option<(f64, SplitProposal)> {
         let ignored_until_ms = self.ignored_until_ms.get(&id).copied().unwrap_or_default();
         let may = |by: SplitBy| now_ms >= ignored_until_ms[by as usize];
         if load.bytes >= size_max {
+            self.due_since_ms.entry(id).or_insert(now_ms);
             let why = format!("it holds {} bytes, and is split from {size_max} on{size_reason}", load.bytes);
             let proposal = SplitProposal { partition: id, by: SplitBy::Bytes, bytes_min: Some(size_max), why };
             return may(SplitBy::Bytes).then_some((load.bytes as f64 / size_max as f64, proposal));
         }
-        let work = work(load) as f64;
-        if work <= work_max {
-            self.busy_since_ms.remove(&id);
+        let Some(pressed) = pressed else {
+            self.due_since_ms.remove(&id);
             return None;
-        }
-        let since_ms = *self.busy_since_ms.entry(id).or_insert(now_ms);
-        let why = format!(
-            "it gets about {work:.0} requests a second, and moving leaders cannot spread that; it is split above {work_max:.0}"
-        );
+        };
+        let since_ms = *self.due_since_ms.entry(id).or_insert(now_ms);
+        let work = load.request_work() as f64;
+        let why = format!("it has the work of about {work:.0} requests a second, and {pressed} is overloaded");
         let proposal = SplitProposal { partition: id, by: SplitBy::Work, bytes_min: None, why };
-        (now_ms - since_ms >= BUSY_MS && may(SplitBy::Work)).then_some((work / work_max, proposal))
+        // The urgency is below 1, so splits for size come first.
+        (now_ms - since_ms >= BUSY_MS && may(SplitBy::Work)).then_some((work / (work + 1.0), proposal))
+    }
+
+    /// The partitions that will be split soon, as of the last [`Self::plan`].
+    #[must_use]
+    pub fn due(&self, now_ms: u64) -> BTreeSet<PartitionId> {
+        let recent = self.due_since_ms.iter().filter(|(_, since_ms)| now_ms.saturating_sub(**since_ms) < DUE_MS_MAX);
+        recent.map(|(id, _)| *id).filter(|id| !self.indivisible.contains(id)).collect()
     }
 
     /// Notes that a partition was split. Neither half is split again before it had time to report its load.
     pub fn split_done(&mut self, partition: PartitionId, child: PartitionId, now_ms: u64) {
         for id in [partition, child] {
             self.ignored_until_ms.insert(id, [now_ms + AGAIN_MS; 2]);
-            self.busy_since_ms.remove(&id);
+            self.indivisible.remove(&id);
+            self.due_since_ms.remove(&id);
         }
     }
 
     /// Notes that the leader of a partition found no useful split point.
     pub fn split_useless(&mut self, partition: PartitionId, by: SplitBy, now_ms: u64) {
         self.ignored_until_ms.entry(partition).or_default()[by as usize] = now_ms + USELESS_MS;
+        self.indivisible.insert(partition);
     }
-}
-
-/// Work of the leader of a partition, in requests per second.
-const fn work(load: &PartitionLoad) -> u64 {
-    load.leader_work() + load.member_work()
-}
-
-/// A node's share of all work, and how many nodes would have more than [`SPREAD_MAX`] times this share.
-///
-/// This assumes that leaders are placed by a simple, good rule: take them from the busiest to the idlest, and give each
-/// to the node with the least work so far (R. L. Graham, "Bounds on multiprocessing timing anomalies", 1969).
-fn spread(works: impl Iterator<Item = u64>, nodes: usize) -> (f64, usize) {
-    let mut works: Vec<u64> = works.collect();
-    works.sort_unstable_by_key(|work| Reverse(*work));
-    let share = works.iter().sum::<u64>() as f64 / nodes.max(1) as f64;
-    let mut held: BinaryHeap<Reverse<u64>> = std::iter::repeat_n(Reverse(0), nodes).collect();
-    for work in works {
-        if let Some(mut least) = held.peek_mut() {
-            least.0 += work;
-        }
-    }
-    let overfull = held.iter().filter(|held| held.0 as f64 > share * SPREAD_MAX).count();
-    (share, if nodes < 2 { 0 } else { overfull })
 }
 
 /// Why no split divides the work of a partition.

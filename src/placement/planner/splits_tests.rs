@@ -2,6 +2,8 @@ use super::*;
 use crate::{
     Phase,
     planner::members::tests::{arrive, cluster, create, liveness},
+    planner::split_work::spread,
+    pressure::{Pressure, Resource},
     state::State,
 };
 
@@ -29,6 +31,14 @@ fn world(nodes: usize) -> (State, Vec<PartitionId>) {
     (state, ids)
 }
 
+/// Three nodes on different machines, of which n1 is short of CPU.
+fn short_of_cpu() -> Liveness {
+    let mut three = liveness(1..=3, &[]);
+    three.pressures.machines = (1..=3).map(|n| (NodeId(n), n)).collect();
+    three.pressures.pressed.insert(NodeId(1), Pressure { is_machine_wide: true, ..Pressure::of(Resource::Cpu) });
+    three
+}
+
 fn partitions(proposals: &[SplitProposal]) -> Vec<(PartitionId, SplitBy)> {
     proposals.iter().map(|proposal| (proposal.partition, proposal.by)).collect()
 }
@@ -53,20 +63,17 @@ fn large_partitions_are_split_at_once_and_not_again_before_they_have_reported() 
 #[test]
 fn a_partition_that_stays_busy_is_split_if_there_is_another_node() {
     let (state, ids) = world(3);
-    let (mut planner, three) = (SplitPlanner::new(Some(64 * MIB)), liveness(1..=3, &[]));
+    let (mut planner, three) = (SplitPlanner::new(Some(64 * MIB)), short_of_cpu());
     let reported = loads(&[(ids[0], reads(30_000)), (ids[1], reads(4_000)), (ids[2], reads(11_000))]);
     assert_eq!(planner.plan(state.map(), &three, &reported, 0), [], "it may be a short peak");
-    let calm = loads(&[(ids[0], reads(30_000)), (ids[2], reads(100))]);
-    assert_eq!(planner.plan(state.map(), &three, &calm, BUSY_MS / 2), []);
+    assert_eq!(planner.due(0), [ids[0]].into());
+    assert_eq!(planner.due(DUE_MS_MAX), [].into(), "the balancer does not wait for ever");
     let proposals = planner.plan(state.map(), &three, &reported, BUSY_MS);
-    assert_eq!(partitions(&proposals), [(ids[0], SplitBy::Work)], "the other was idle in between");
-    assert_eq!(
-        proposals[0].why,
-        "it gets about 30010 requests a second, and moving leaders cannot spread that; it is split above 5000"
-    );
+    assert_eq!(partitions(&proposals), [(ids[0], SplitBy::Work)]);
+    assert_eq!(proposals[0].why, "it has the work of about 30000 requests a second, and n1 is overloaded");
     planner.split_done(ids[0], ids[3], BUSY_MS);
     let later = planner.plan(state.map(), &three, &reported, BUSY_MS + AGAIN_MS - 1);
-    assert_eq!(partitions(&later), [(ids[2], SplitBy::Work)]);
+    assert_eq!(later, [], "the halves have yet to report");
 
     let (mut planner, alone) = (SplitPlanner::new(Some(64 * MIB)), liveness(1..=1, &[2, 3]));
     planner.plan(state.map(), &alone, &reported, 0);
@@ -76,8 +83,8 @@ fn a_partition_that_stays_busy_is_split_if_there_is_another_node() {
 #[test]
 fn partitions_with_a_small_part_of_a_share_are_not_split() {
     let (state, ids) = world(3);
-    let (mut planner, three) = (SplitPlanner::new(Some(64 * MIB)), liveness(1..=3, &[]));
-    // A share is 100,000 requests per second, and partitions up to a quarter of it are not split.
+    let (mut planner, three) = (SplitPlanner::new(Some(64 * MIB)), short_of_cpu());
+    // A share is 100,000 requests per second, and partitions up to two fifths of it are not split.
     let reported: Vec<_> = ids.iter().map(|id| (*id, reads(24_000))).collect();
     let mut reported = loads(&reported);
     reported.0.insert(ids[0], reads(228_000));
@@ -98,7 +105,7 @@ fn work_that_moving_leaders_can_spread_splits_nothing() {
     assert_eq!((even(&[], 3), even(&[], 0)), (0, 0));
 
     let (state, ids) = world(3);
-    let (mut planner, three) = (SplitPlanner::new(Some(64 * MIB)), liveness(1..=3, &[]));
+    let (mut planner, three) = (SplitPlanner::new(Some(64 * MIB)), short_of_cpu());
     let reported = loads(&[(ids[0], reads(50_000)), (ids[1], reads(50_000)), (ids[2], reads(50_000))]);
     planner.plan(state.map(), &three, &reported, 0);
     assert_eq!(planner.plan(state.map(), &three, &reported, BUSY_MS), [], "each node can lead one of them");
@@ -116,7 +123,7 @@ fn work_that_moving_leaders_can_spread_splits_nothing() {
 #[test]
 fn changing_and_missing_partitions_and_the_drivers_own_are_not_split() {
     let (mut state, ids) = world(3);
-    let three = liveness(1..=3, &[]);
+    let three = short_of_cpu();
     let reported =
         loads(&[(DRIVER, bytes(100 * MIB)), (PartitionId(999), bytes(100 * MIB)), (ids[0], bytes(100 * MIB))]);
     let known = state.map().partition(ids[0]).expect("just made").clone();
@@ -164,4 +171,22 @@ fn the_error_says_why_no_split_would_help() {
         Err(NoSplitPoint::NoPoint),
         "the requested keys go up and up"
     );
+}
+
+#[test]
+fn nothing_is_split_for_work_unless_another_node_can_help() {
+    let (state, ids) = world(3);
+    let reported = loads(&[(ids[0], reads(200_000))]);
+    let splits = |change: fn(&mut crate::pressure::Pressures)| {
+        let mut three = short_of_cpu();
+        change(&mut three.pressures);
+        let mut planner = SplitPlanner::new(None);
+        planner.plan(state.map(), &three, &reported, 0);
+        planner.plan(state.map(), &three, &reported, BUSY_MS).len()
+    };
+    assert_eq!(splits(|_| {}), 1);
+    assert_eq!(splits(|all| all.pressed.clear()), 0);
+    assert_eq!(splits(|all| all.pressed.extend([2, 3].map(|n| (NodeId(n), Pressure::of(Resource::Cpu))))), 0);
+    assert_eq!(splits(|all| all.machines.values_mut().for_each(|machine| *machine = 7)), 0, "they share the cores");
+    assert_eq!(splits(|all| all.machines.values_mut().for_each(|machine| *machine = 0)), 1, "unknown machines");
 }

@@ -9,6 +9,7 @@ use meridian_node::{self as node, Node};
 use meridian_placement::{
     access::ALL,
     diagnosis::{Diagnosis, Finding, Kind},
+    pressure::Rebalancing,
 };
 use meridian_proto::v1;
 use meridian_telemetry as telemetry;
@@ -47,6 +48,15 @@ pub(super) fn to_pb(finding: &Finding) -> v1::Finding {
         text: finding.to_string(),
         nodes: finding.nodes.iter().map(|id| id.0).collect(),
         partitions: finding.partitions.iter().map(|id| id.0).collect(),
+    }
+}
+
+pub(super) fn rebalancing_to_pb(progress: Rebalancing) -> v1::Rebalancing {
+    v1::Rebalancing {
+        spread_percent: progress.spread_percent,
+        partitions_moving: progress.moving,
+        partitions_splitting: progress.splitting,
+        summary: progress.to_string(),
     }
 }
 

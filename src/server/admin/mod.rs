@@ -112,6 +112,7 @@ impl AdminService {
             check_age_ms: found.checks.age_ms,
             repairs: found.checks.repairs,
             last_repairs: found.checks.last_repairs,
+            rebalancing: found.rebalancing.map(findings::rebalancing_to_pb),
         }
     }
 

@@ -86,6 +86,7 @@ impl View {
         let mut overview = overview((process, node), &map, &seen, &found, figures);
         overview["backup"] = backup(&map, sender, node.now_ms());
         overview["checks"] = checks(&found.checks);
+        overview["rebalancing"] = json!(found.rebalancing.map(|progress| progress.to_string()));
         overview["events"] = json!(history.node_events.list);
         overview["consoles"] = consoles(history);
         let hash = hash_of(&overview.to_string());

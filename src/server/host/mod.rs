@@ -11,6 +11,8 @@ mod descriptors;
 pub(crate) mod memory;
 mod names;
 pub(crate) mod restarts;
+mod send_queues;
+pub(crate) mod shortage;
 
 use crate::Process;
 use meridian_placement::diagnosis::Kind;

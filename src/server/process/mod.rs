@@ -61,9 +61,6 @@ use std::{
 use tokio::sync::watch;
 use waiting::Waiting;
 
-/// A node is short of CPU when it uses half of its cores, or this many. The second limit is there because one Raft
-/// group can use little more than one core, however many are free.
-const BUSY_CORES_MAX: f64 = 1.0;
 /// The default of `etcd.store_requests_per_s`, for each core. A request takes up to 0.2 ms of a core, so this is a fifth of it.
 const ETCD_REQUESTS_PER_CORE_S: f64 = 1_000.0;
 
@@ -289,7 +286,6 @@ impl Process {
             map,
             save_map: self.map_saver(),
             budgets: self.budgets,
-            busy_cores: (cores() / 2.0).min(BUSY_CORES_MAX),
             planner: PlannerSettings { down_after, split_bytes, merge_after },
             scale: node::Scale::default(),
             verify: self.config.verify,

@@ -18,6 +18,7 @@
 //! | `waiting_calls` | `_etcd.waits` | a lock has one holder, also if calls wait while the feature level rises |
 //! | `etcd_again` | `_etcd.again` | the revision of a store that is made again never falls |
 //! | `leader_zones` | `zoned`, and others | leaders come to the zones of their keyspace |
+//! | `pressure` | all | nothing of its own: the planners split and move for pressed nodes, beside all other checks |
 //!
 //! The clients are few and slow, so that a run takes little longer. Any request may be refused while there are faults.
 
@@ -34,6 +35,7 @@ mod locks;
 mod mirror;
 mod ordered;
 mod positions;
+mod pressure;
 mod quota;
 mod recovery;
 mod ttl;
@@ -58,7 +60,7 @@ use tokio::task::JoinHandle;
 const SHARE: f64 = 0.25;
 
 /// Each of these must have happened in many runs together.
-pub(crate) const COUNTED: [&str; 37] = [
+pub(crate) const COUNTED: [&str; 39] = [
     "ttl/expired",
     "ttl/not-expired",
     "quota/refused",
@@ -94,6 +96,8 @@ pub(crate) const COUNTED: [&str; 37] = [
     "waiting-calls/won",
     "leader-zones/chosen",
     "leader-zones/judged",
+    "pressure/split",
+    "pressure/moved",
     "features/split",
     "features/merged",
 ];
@@ -128,13 +132,15 @@ pub(crate) struct Features {
     pub(crate) waiting_calls: bool,
     /// Whether nodes have zones, and keyspaces name some for their leaders.
     pub(crate) leader_zones: bool,
+    /// Whether nodes are short of a resource at times.
+    pub(crate) pressure: bool,
     /// Whether partitions of the features' keyspaces are split and merged on request.
     pub(crate) reshape: bool,
 }
 
 impl Features {
     /// The ways to make a plan smaller.
-    pub(crate) const REMOVALS: [fn(&mut Self); 16] = [
+    pub(crate) const REMOVALS: [fn(&mut Self); 17] = [
         |features| features.ttl = false,
         |features| features.quota = false,
         |features| features.ordered_watch = false,
@@ -150,6 +156,7 @@ impl Features {
         |features| features.etcd_again = false,
         |features| features.waiting_calls = false,
         |features| features.leader_zones = false,
+        |features| features.pressure = false,
         |features| features.reshape = false,
     ];
 
@@ -175,6 +182,7 @@ impl Features {
             etcd_again: has_latest_level && has("etcd again", 2.0 * SHARE),
             waiting_calls,
             leader_zones: has("leader zones", SHARE),
+            pressure: has("pressure", SHARE),
             reshape: has("reshape", 0.5),
         }
     }
@@ -281,6 +289,7 @@ impl Running {
         }
         this.start_cancelled_calls().await;
         this.start_leader_zones();
+        this.disturbing.extend(features.pressure.then(|| spawn(pressure::cause(Arc::clone(&this.context)))));
         this
     }
 

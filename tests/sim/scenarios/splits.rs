@@ -5,6 +5,10 @@ use crate::{
     world::{Settings, World, eventually, simulate},
 };
 use meridian_node::{SplitAt, split_partition};
+use meridian_placement::{
+    diagnosis::Kind,
+    pressure::{Pressure, Resource},
+};
 use std::time::Duration;
 use tokio::{
     task::JoinSet,
@@ -14,6 +18,7 @@ use tokio::{
 crate::scenarios! {
     the_map_has_a_new_partition_as_soon_as_a_quorum_has_opened_it,
     a_busy_partition_is_split_in_the_middle_of_its_work,
+    the_doctor_names_a_single_key_that_overloads_a_node,
 }
 
 /// Much shorter than the interval at which nodes check by themselves what is left to do.
@@ -42,12 +47,20 @@ fn the_map_has_a_new_partition_as_soon_as_a_quorum_has_opened_it() {
 }
 
 /// Reads random rows, one after another, until the task is aborted.
-async fn read_on(world: World, reader: u64) {
+async fn read_on(world: World, reader: u64, keys: u64) {
     loop {
-        let key = format!("k{}", world.draw(8));
+        let key = format!("k{}", world.draw(keys));
         let read = get(&world, 1 + reader % 3, "default", &key, &Level::Linearizable, DEADLINE).await;
         assert!(read.expect("nothing fails here").found);
-        sleep(Duration::from_millis(10)).await;
+        sleep(Duration::from_millis(50)).await;
+    }
+}
+
+/// Keeps a node short of its link, until the task is aborted.
+async fn fill_link(world: World, n: u64) {
+    loop {
+        world.node(n).note_shortage(Some(Pressure::of(Resource::Link)));
+        sleep(Duration::from_secs(1)).await;
     }
 }
 
@@ -57,16 +70,19 @@ fn a_busy_partition_is_split_in_the_middle_of_its_work() {
         let mut writer = Writer::open(&world, "writer").await;
         // Reading many bytes counts as work, so a few readers of large rows are enough.
         for n in 0..8 {
-            writer.put("default", &format!("k{n}"), &"v".repeat(200 << 10)).await;
+            writer.put("default", &format!("k{n}"), &"v".repeat(20 << 10)).await;
         }
         let mut readers = JoinSet::new();
         for reader in 0..4 {
-            readers.spawn(read_on(world.clone(), reader));
+            readers.spawn(read_on(world.clone(), reader, 8));
         }
         let cut_at = || {
             let map = world.map()?;
             map.partition_table().values().map(|of| of.span.start.clone()).find(|start| !start.is_empty())
         };
+        sleep(Duration::from_secs(15)).await;
+        assert_eq!(cut_at(), None, "no node is pressed");
+        readers.spawn(fill_link(world.clone(), world.leader_of(world.partition_of("default")).expect("led")));
         eventually("the partition is split", || cut_at().map(|_| ()).ok_or_else(|| "it is one partition".to_owned()))
             .await;
         readers.abort_all();
@@ -75,5 +91,29 @@ fn a_busy_partition_is_split_in_the_middle_of_its_work() {
         }
         let at = cut_at().expect("it was there");
         assert!([b"k2", b"k3", b"k4", b"k5", b"k6"].iter().any(|key| at.as_ref() == *key), "{at:?}");
+    });
+}
+
+fn the_doctor_names_a_single_key_that_overloads_a_node() {
+    simulate(12, Settings::default(), async |world| {
+        world.form(3).await;
+        Writer::open(&world, "writer").await.put("default", "k0", &"v".repeat(20 << 10)).await;
+        sleep(Duration::from_secs(15)).await;
+        let id = world.partition_of("default");
+        let leader = world.leader_of(id).expect("led");
+        let mut load = JoinSet::new();
+        load.spawn(read_on(world.clone(), leader - 1, 1));
+        load.spawn(fill_link(world.clone(), leader));
+        let findings = || meridian_node::diagnose(&world.node(1 + leader % 3), &[].into()).findings;
+        sleep(Duration::from_secs(55)).await;
+        assert_eq!(findings(), [], "it may be a peak");
+        sleep(Duration::from_secs(15)).await;
+        let found = findings().pop().expect("a finding");
+        assert_eq!(found.kind, Kind::Overloaded);
+        assert_eq!(
+            found.what,
+            format!("n{leader} is short of network bandwidth: {id} gets most requests for a single key")
+        );
+        load.shutdown().await;
     });
 }

@@ -106,6 +106,23 @@ class ClusterStatusReply:
     repairs: int
     #: The latest repair of each node that has made one within a day, for people.
     last_repairs: list[str]
+    #: Set while partitions are split or moved, as after nodes were added.
+    rebalancing: Rebalancing | None
+
+
+@dataclass(frozen=True)
+class Rebalancing:
+    """How far the cluster has come in spreading its rows and its work."""
+
+    #: How much of their share of the data the nodes hold, in percent. The end can be below 100,
+    #: because partitions move whole.
+    spread_percent: int
+    #: Number of partitions whose replicas are moving.
+    partitions_moving: int
+    #: Number of partitions that are being split, or are about to be.
+    partitions_splitting: int
+    #: The same for people.
+    summary: str
 
 
 @dataclass(frozen=True)

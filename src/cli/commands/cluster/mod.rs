@@ -141,6 +141,8 @@ async fn status(remote: &Remote, output: &mut Output) -> Result<(), Failure> {
             ])?;
             print_lines("problem", &status.problems, &names, output)?;
             print_lines("warning", &status.warnings, &names, output)?;
+            let rebalancing = status.rebalancing.as_ref().map(|progress| progress.summary.clone());
+            print_lines("rebalancing", rebalancing.as_slice(), &names, output)?;
             print_lines("transfer", &transfers(&status.findings), &names, output)
         }
     }
@@ -208,6 +210,7 @@ fn status_json(status: &v1::ClusterStatusReply) -> Value {
         "check_age_ms": status.check_age_ms,
         "repairs": status.repairs,
         "last_repairs": status.last_repairs,
+        "rebalancing": status.rebalancing.as_ref().map(rebalancing_json),
         "backup_targets": status.backup_targets.iter().map(target_json).collect::<Vec<_>>(),
     })
 }
@@ -221,6 +224,14 @@ fn findings_json(findings: &[v1::Finding], problems: &[String], warnings: &[Stri
         return sentences.map(|(level, text)| object("unknown", level, text, &[], &[])).collect();
     }
     findings.iter().map(|one| object(&one.kind, &one.level, &one.text, &one.nodes, &one.partitions)).collect()
+}
+
+fn rebalancing_json(progress: &v1::Rebalancing) -> Value {
+    json!({
+        "spread_percent": progress.spread_percent,
+        "partitions_moving": progress.partitions_moving,
+        "partitions_splitting": progress.partitions_splitting,
+    })
 }
 
 fn time_json(unix_ms: u64) -> Value {

@@ -1,13 +1,14 @@
 //! What each node holds and should hold, and which partitions can move between two nodes.
 
-use super::{Measure, WORK_MIN};
+use super::{Balancer, Measure, WORK_MIN};
 use crate::{
     leader_zones::LeaderZones,
     limits,
     liveness::Liveness,
-    load::Loads,
+    load::{LEADER_REQUESTS, Loads},
     partition::Partition,
     planner::leader_zones::Needs,
+    pressure::Rebalancing,
     ring::{
         Ring,
         partnerships::{PARTNERS_MAX, Partnerships},
@@ -15,11 +16,8 @@ use crate::{
     },
     state::State,
 };
-use meridian_base::key::{DRIVER, NodeId, PartitionId};
-use std::{
-    cell::OnceCell,
-    collections::{BTreeMap, BTreeSet},
-};
+use meridian_base::key::{DRIVER, NodeId};
+use std::{cell::OnceCell, collections::BTreeSet};
 
 /// The load of every node by one measure, and its share of the total.
 pub(super) struct NodeLoads {
@@ -58,9 +56,16 @@ pub(super) struct Item<'a> {
     pub(super) leader_work: f64,
     /// Whether its replicas may be moved, and whether its preferred leader may be changed.
     pub(super) movable: [bool; 2],
+    /// Slots whose replicas have arrived lately.
+    arrived: Vec<usize>,
 }
 
 impl Item<'_> {
+    /// Whether the replica on this slot may be moved.
+    pub(super) fn may_leave(&self, slot: usize) -> bool {
+        self.movable[0] && !self.arrived.contains(&slot)
+    }
+
     /// What a replica adds to the load of its node.
     pub(super) fn weight(&self, measure: Measure, leads: bool) -> f64 {
         let leader_work = if leads { self.leader_work } else { 0.0 };
@@ -76,6 +81,8 @@ impl Item<'_> {
 /// this call are included at once.
 pub(super) struct ClusterLoad<'a> {
     pub(super) ring: Ring,
+    /// Whether a node is pressed. Then only the work of requests counts, so that idle partitions do not hide it.
+    pub(super) is_pressed: bool,
     /// Nodes that can take part in moves.
     pub(super) usable: Vec<bool>,
     pub(super) items: Vec<Item<'a>>,
@@ -92,12 +99,7 @@ pub(super) struct ClusterLoad<'a> {
 }
 
 impl<'a> ClusterLoad<'a> {
-    pub(super) fn new(
-        state: &'a State,
-        liveness: &Liveness,
-        loads: &Loads,
-        moved_ms: &BTreeMap<(PartitionId, bool), u64>,
-    ) -> Self {
+    pub(super) fn new(state: &'a State, liveness: &Liveness, loads: &Loads, balancer: &Balancer) -> Self {
         let map = state.map();
         // A node that is down has no share: its replicas are replaced on other nodes.
         let down = map.nodes().keys().copied().filter(|id| liveness.is_down(*id)).collect();
@@ -107,38 +109,40 @@ impl<'a> ClusterLoad<'a> {
         let mut of_slot = vec![Vec::new(); slots.len()];
         let (mut moving, mut moving_all) = (vec![0; slots.len()], 0);
         let mut items: Vec<Item<'a>> = Vec::with_capacity(map.partition_table().len());
+        let is_pressed = liveness.pressures.is_placement_relevant();
+        let idle_work = if is_pressed { LEADER_REQUESTS } else { 0 };
         let needs = Needs::new(map, liveness);
         for partition in map.partition_table().values().filter(|partition| partition.id != DRIVER) {
             let at_rest = partition.is_stable();
             let on: Vec<usize> = partition.target.iter().filter_map(|replica| ring.slot_of(replica.node)).collect();
             if !at_rest {
                 moving_all += 1;
-                partition
-                    .replicas()
-                    .filter_map(|replica| ring.slot_of(replica.node))
-                    .for_each(|slot| moving[slot] += 1);
+                coming_and_going(partition).filter_map(|node| ring.slot_of(node)).for_each(|slot| moving[slot] += 1);
             }
             let wanted = map.keyspaces()[&partition.keyspace].replicas;
             let has_its_number = ((wanted as usize).min(ring.len())..=wanted as usize).contains(&on.len());
             let sound = at_rest && has_its_number && on.iter().all(|slot| usable[*slot]);
             let may_move = sound && !map.is_pinned_for_etcd(partition.keyspace) && needs.of(partition).is_none();
-            let movable = [false, true].map(|leader| may_move && !moved_ms.contains_key(&(partition.id, leader)));
+            let waits = [balancer.due_for_split.contains(&partition.id), balancer.led_ms.contains_key(&partition.id)];
+            let has_arrived = |slot: &usize| balancer.moved_ms.contains_key(&(partition.id, slots[*slot].node));
             on.iter().for_each(|slot| of_slot[*slot].push(items.len()));
             let load = loads.of(partition.id);
             items.push(Item {
                 partition,
                 wanted,
                 zones: map.leader_zones(partition.keyspace),
+                arrived: on.iter().copied().filter(has_arrived).collect(),
                 on,
                 size: load.size() as f64,
                 member_work: load.member_work() as f64,
-                leader_work: load.leader_work() as f64,
-                movable,
+                leader_work: (load.leader_work() - idle_work) as f64,
+                movable: waits.map(|waits| may_move && !waits),
             });
         }
         let node_loads = Measure::ALL.map(|measure| measure_nodes(&ring, &items, measure));
         Self {
             ring,
+            is_pressed,
             usable,
             items,
             of_slot,
@@ -148,6 +152,22 @@ impl<'a> ClusterLoad<'a> {
             moving_all,
             leaders_changed: 0,
         }
+    }
+
+    /// How much of their shares the nodes hold already, and how many partitions move.
+    pub(super) fn progress(&self) -> Rebalancing {
+        let mut held = vec![0.0; self.ring.slots().len()];
+        let mut moving = 0;
+        for item in &self.items {
+            let members = || item.partition.members.iter().filter_map(|member| self.ring.slot_of(member.node));
+            members().for_each(|slot| held[slot] += item.size);
+            let keeps_its_number = item.on.len() == item.partition.members.len();
+            moving += u64::from(keeps_its_number && item.on.iter().any(|slot| members().all(|member| member != *slot)));
+        }
+        let shares = &self.node_loads[Measure::Bytes as usize].share;
+        let placed: f64 = shares.iter().zip(held).map(|(share, held)| share.min(held)).sum();
+        let spread_percent = (100.0 * placed / shares.iter().sum::<f64>().max(1.0)).round() as u32;
+        Rebalancing { spread_percent, moving, splitting: 0 }
     }
 
     pub(super) fn partnerships(&self) -> &Partnerships {
@@ -212,16 +232,21 @@ impl<'a> ClusterLoad<'a> {
             let node_loads = &self.node_loads[other as usize];
             node_loads.is_negligible(other) || node_loads.ratio_with(to, this.weight(other, leads)) <= other.tolerable()
         };
-        let zones = self.ring.slots();
-        this.movable[0]
+        this.may_leave(from)
             && !this.on.contains(&to)
-            && (zones[from].zone == zones[to].zone || self.in_zone_of(item, to) < self.in_zone_of(item, from))
+            && self.keeps_zones(item, from, to)
             && gains(measure)
             && tolerable()
     }
 
+    /// Whether a partition is spread over the zones as well after a move as before.
+    pub(super) fn keeps_zones(&self, item: usize, from: usize, to: usize) -> bool {
+        let slots = self.ring.slots();
+        slots[from].zone == slots[to].zone || self.in_zone_of(item, to) < self.in_zone_of(item, from)
+    }
+
     /// Whether a move takes the preferred leader, or the only replica, out of a zone in which the keyspace is to be led.
-    fn leaves_leader_zone(&self, item: usize, from: usize, to: usize) -> bool {
+    pub(super) fn leaves_leader_zone(&self, item: usize, from: usize, to: usize) -> bool {
         let this = &self.items[item];
         let slots = self.ring.slots();
         slots[from].zone != slots[to].zone
@@ -271,6 +296,13 @@ impl<'a> ClusterLoad<'a> {
         }
         self.moving_all += 1;
     }
+}
+
+/// The nodes that get or lose a replica of the partition.
+fn coming_and_going(partition: &Partition) -> impl Iterator<Item = NodeId> {
+    let coming = partition.target.iter().filter(|replica| !partition.members.contains(replica));
+    let going = partition.members.iter().filter(|replica| !partition.target.contains(replica));
+    coming.chain(going).map(|replica| replica.node)
 }
 
 /// The load of all nodes by `measure`, and their shares.

@@ -46,6 +46,7 @@ export function Health({ overview, isTitle }) {
   const sentence = html`<span class="sign" aria-hidden="true">${SIGNS[health.level]}</span>${named(overview, health.sentence)}`;
   return html`<section class=${`card health ${health.level}${isTitle ? '' : ' brief'}`} aria-live="polite">
     ${isTitle ? html`<h1>${sentence}</h1>` : html`<p>${sentence}</p>`}
+    ${overview.rebalancing && html`<p class="rebalancing">Rebalancing: ${overview.rebalancing}.</p>`}
     ${isTitle && html`<${Backup} ...${overview.backup} />`}
     ${isTitle && html`<${Checks} overview=${overview} />`}
     ${health.problems.length > 0 && html`<details><summary>Details</summary><ul>${health.problems.map((line) => html`<li>${named(overview, line)}</li>`)}</ul></details>`}
