@@ -209,7 +209,7 @@ fn provocation(bug: Bug) -> Provocation {
         Bug::CommitBeforeAllPrepared => new(10, &[Transfers], CUTS, across, HALF),
         Bug::LockedRowRead => new(5, &[Register], &[], across, STALE),
         Bug::VerifySkipsConcurrentRead | Bug::VerifySkipsEarlierRead => {
-            new(10, &[Transactions], &[], across, &["cycle"])
+            new(10, &[Transactions], &[], few_lists, &["cycle"])
         }
         Bug::RecordRemovedEarly => new(10, &[Transfers], DEATHS, across, HALF),
         Bug::LostCoordinatorIgnored => new(5, &[Transfers], DEATHS, across, &["liveness: "]),
@@ -294,6 +294,14 @@ fn provocation(bug: Bug) -> Provocation {
 fn across(plan: &mut Plan) {
     plan.links = Links { delay_min_us: 1_000, delay_max_us: 10_000, loss: 0.0, duplicate: 0.0, reorder: 0.0 };
     plan.workloads.iter_mut().for_each(|work| (work.across, work.partitions) = (0.7, 4));
+}
+
+/// Transactions are fast, and often write the lists that others are reading.
+fn few_lists(plan: &mut Plan) {
+    plan.links = Links { delay_min_us: 100, delay_max_us: 2_000, loss: 0.0, duplicate: 0.0, reorder: 0.0 };
+    for work in &mut plan.workloads {
+        *work = Work { partitions: 3, keys: 3, pause_ms: (1, 10), ..work.clone() };
+    }
 }
 
 fn across_with_snapshots(plan: &mut Plan) {

@@ -194,7 +194,9 @@ impl Reads {
     pub fn begin_verify(&mut self) -> (v1::TransactRequest, Claim) {
         let (mut request, claim) = self.begin_full_verify();
         match self.last_alone.filter(|_| self.are_checks_lasting()) {
-            Some(Check::Row) if planted(Bug::VerifySkipsEarlierRead) => drop(request.checks.remove(0)),
+            Some(_) if !request.checks.is_empty() && planted(Bug::VerifySkipsEarlierRead) => {
+                drop(request.checks.remove(0))
+            }
             Some(Check::Row) => drop(request.checks.pop()),
             Some(Check::Range) => drop(request.ranges.pop()),
             None => {}

@@ -20,7 +20,7 @@ use meridian_proto::{
 use parking_lot::Mutex;
 use rand::RngExt as _;
 use std::{collections::BTreeMap, time::Duration};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, sleep_until};
 
 /// The share of lists that are read as ranges.
 const RANGE_SHARE: f64 = 0.4;
@@ -28,8 +28,19 @@ const RANGE_SHARE: f64 = 0.4;
 const RESERVING_SHARE: f64 = 0.3;
 /// The share of runs that check values instead of versions, and give no times of reads.
 const BY_VALUE_SHARE: f64 = 0.25;
-/// The share of runs that send all their reads at once.
-const CONCURRENT_SHARE: f64 = 0.3;
+/// The share of runs without writes whose reads overlap.
+const OVERLAPPING_SHARE: f64 = 0.5;
+/// Such reads are sent within this time, so that other transactions commit between them.
+const OVERLAP: Duration = Duration::from_millis(80);
+
+/// How a read travels.
+#[derive(Clone, Copy)]
+struct Via {
+    gateway: usize,
+    deadline: Instant,
+    /// If reads overlap: the delay of the request, up to [`OVERLAP`]. The sooner it arrives, the later its answer does.
+    delay: Option<Duration>,
+}
 
 /// The row of a list, and the replicas that have answered.
 type ReadList = Result<(Option<v1::Row>, Vec<v1::ReadInfo>), Error>;
@@ -92,7 +103,8 @@ impl Client {
     /// Runs a transaction once.
     async fn run_transaction(&mut self, transaction: &Transaction, gateway: usize, deadline: Instant) -> Run {
         let level = self.draw_level();
-        let (found, mut reads) = match self.read_lists(&transaction.read, level, (gateway, deadline)).await {
+        let (found, mut reads) = match self.read_lists(transaction, level, Via { gateway, deadline, delay: None }).await
+        {
             Ok(read) => read,
             Err(error) => return Run::Failed { error, maybe_applied: false },
         };
@@ -127,23 +139,29 @@ impl Client {
     /// Reads lists, one after the other or all at once.
     async fn read_lists(
         &mut self,
-        keys: &[String],
+        transaction: &Transaction,
         level: ReadMode,
-        via: (usize, Instant),
+        via: Via,
     ) -> Result<(Found, Reads), Error> {
         // It releases nothing, and keeps no order. Others have to bear such a client.
         let owner = if self.rng.random_bool(RESERVING_SHARE) { self.rng.random_range(1..u64::MAX) } else { 0 };
-        let at_once = if self.rng.random_bool(CONCURRENT_SHARE) { keys.len() } else { 1 };
-        let as_range: Vec<bool> = keys.iter().map(|_| self.rng.random_bool(RANGE_SHARE)).collect();
+        let keys = &transaction.read;
+        let overlaps = transaction.append.is_empty() && self.rng.random_bool(OVERLAPPING_SHARE);
+        let at_once = if overlaps { keys.len() } else { 1 };
+        let draw = |at| {
+            let delay = overlaps.then(|| self.rng.random_range(Duration::ZERO..OVERLAP));
+            (at, self.rng.random_bool(RANGE_SHARE), Via { delay, ..via })
+        };
+        let drawn: Vec<_> = (0..keys.len()).map(draw).collect();
         let reads = &Mutex::new(Reads::default());
         let client = &*self;
-        let read = |(at, as_range): (usize, bool)| async move {
+        let read = |(at, as_range, via): (usize, bool, Via)| async move {
             match as_range {
                 true => client.read_as_range(&keys[at], level, reads, via).await,
                 false => client.read_by_key(&keys[at], (level, owner), reads, via).await,
             }
         };
-        let mut answers = stream::iter(as_range.into_iter().enumerate()).map(read).buffered(at_once);
+        let mut answers = stream::iter(drawn).map(read).buffered(at_once);
         let mut found = Found::default();
         for key in keys {
             let (row, replicas) = answers.next().await.expect("one answer for each key")?;
@@ -160,7 +178,7 @@ impl Client {
         key: &str,
         (level, owner): (ReadMode, u64),
         reads: &Mutex<Reads>,
-        via: (usize, Instant),
+        via: Via,
     ) -> ReadList {
         let (keyspace, key) = (self.settings.keyspace.clone(), Bytes::from(key.to_owned()));
         let options = Some(v1::ReadOptions { reserve_for: owner, ..read_options(level, self.token()) });
@@ -172,7 +190,7 @@ impl Client {
     }
 
     /// Reads a list with a scan of the range that has only its key.
-    async fn read_as_range(&self, key: &str, level: ReadMode, reads: &Mutex<Reads>, via: (usize, Instant)) -> ReadList {
+    async fn read_as_range(&self, key: &str, level: ReadMode, reads: &Mutex<Reads>, via: Via) -> ReadList {
         let key = Bytes::from(key.to_owned());
         let scan = v1::ScanRequest {
             keyspace: self.settings.keyspace.clone(),
@@ -189,8 +207,15 @@ impl Client {
         Ok((page.rows.pop(), page.reads))
     }
 
-    async fn ask(&self, op: op::Op, (gateway, deadline): (usize, Instant)) -> Result<Answer, Error> {
-        self.gateways[gateway].execute(op::Request { op: Some(op), ..Default::default() }, deadline).await
+    async fn ask(&self, op: op::Op, Via { gateway, deadline, delay }: Via) -> Result<Answer, Error> {
+        if let Some(delay) = delay {
+            sleep_until(deadline.min(Instant::now() + delay)).await;
+        }
+        let answer = self.gateways[gateway].execute(op::Request { op: Some(op), ..Default::default() }, deadline).await;
+        if let Some(delay) = delay {
+            sleep_until(deadline.min(Instant::now() + 2 * (OVERLAP - delay))).await;
+        }
+        answer
     }
 
     /// The write that appends an element to a list.
