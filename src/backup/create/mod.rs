@@ -20,7 +20,7 @@ pub use options::CreateOptions;
 pub(crate) use options::{check_same_series, chosen_absent, chosen_shapes, new_summary};
 
 use super::{
-    BackupError, Cluster, Manifest, Missing, Moment, Progress, SavedKeyspace, Summary, Target, Timeline,
+    BackupError, Cluster, Manifest, Missing, Moment, Progress, SavedKeyspace, SavedQuota, Summary, Target, Timeline,
     cluster::{mismatched, now_ms},
     file::FileWriter,
     manifest::{Binary, DataFile, Layer, Lineage, Ranges},
@@ -29,7 +29,7 @@ use super::{
     view::View,
 };
 use bytes::Bytes;
-use futures_util::future::{BoxFuture, OptionFuture, join, try_join};
+use futures_util::future::{BoxFuture, OptionFuture, join, try_join, try_join3};
 use meridian_base::{
     error::{Error, ErrorKind},
     key::Version,
@@ -94,6 +94,7 @@ pub(crate) fn create_without<'a>(
                 expected,
                 absent: Vec::new(),
                 rows_left: BTreeMap::new(),
+                quotas: Vec::new(),
             };
             if is_interrupted {
                 backup.finish_layers().await?;
@@ -133,6 +134,8 @@ struct Backup<'a> {
     expected: BTreeSet<String>,
     /// The rows that the cluster lacked during the last pass.
     absent: Vec<Missing>,
+    /// The quotas during the last pass.
+    quotas: Vec<SavedQuota>,
     /// About how many rows each keyspace lacks that is copied in full, by its id.
     rows_left: BTreeMap<u64, u64>,
 }
@@ -205,11 +208,13 @@ impl Backup<'_> {
         if content.keyspaces.iter().all(|saved| saved.layers.len() == 1) {
             self.manifest.summary.full = self.manifest.summary.id.clone();
         }
+        let quotas = async { Ok(cluster.quotas().await?) };
         // A restore may have begun just before the snapshot.
-        let (mut newly_absent, rows_left) = try_join(absent(), self.expect_rows()).await?;
+        let (mut newly_absent, rows_left, quotas) = try_join3(absent(), self.expect_rows(), quotas).await?;
         newly_absent.retain(|missing| !self.absent.contains(missing));
         self.absent.extend(newly_absent);
         self.rows_left = rows_left;
+        self.quotas = quotas;
         let mut is_exact = true;
         for index in 0..self.manifest.keyspaces().len() {
             is_exact &= self.copy_keyspace(index, at).await?;
@@ -388,7 +393,7 @@ impl Backup<'_> {
         self.manifest.summary.is_partial = !self.manifest.missing().is_empty();
         let users = self.options.users.clone();
         self.manifest.content.users = users.map(|users| Binary(users.encode_to_vec().into()));
-        self.manifest.set_quotas(self.cluster.quotas().await?);
+        self.manifest.set_quotas(std::mem::take(&mut self.quotas));
         // The target may have been emptied meanwhile, or another command may have removed the backup that this one builds on.
         if let Some(path) = find_lost_rows(self.target, &self.manifest).await? {
             return Ok(Some(format!("it has lost {path} while the backup was made; make another one")));

@@ -3,6 +3,7 @@
 //!
 //! It also refuses answers of another generation than the map has. So the map tells of every recovery that an answer shows.
 
+use super::queues::Queues;
 use crate::{Nodes, manifest::generation};
 use meridian_base::{
     error::{Error, Reason},
@@ -34,6 +35,7 @@ pub(super) struct Skip {
 pub(super) struct Filter {
     pub(super) nodes: Nodes,
     skips: Mutex<Vec<Skip>>,
+    queues: Queues,
 }
 
 /// The first part of a request: up to where skipped positions begin or end.
@@ -107,7 +109,7 @@ const fn range_of(op: &mut Op) -> Option<&mut Option<v1::KeyRange>> {
 
 impl Filter {
     pub(super) fn new(nodes: Nodes) -> Self {
-        Self { nodes, skips: Mutex::default() }
+        Self { nodes, skips: Mutex::default(), queues: Queues::default() }
     }
 
     pub(super) fn skips(&self) -> MutexGuard<'_, Vec<Skip>> {
@@ -155,7 +157,11 @@ impl Caller for Filter {
         {
             return Ok(op::Reply { id: 0, result: Some(piece.empty_answer(&op).await) });
         }
+        let owed = matches!(op, Op::Scan(_)).then(|| self.queues.add(to));
         let reply = self.nodes.link.send(to, Outgoing { route, op: &op }, deadline).await?;
+        if let Some(owed) = owed.filter(|_| matches!(reply.result, Some(Answer::Scan(_)))) {
+            owed.arrive();
+        }
         if let Some(Answer::Scan(page)) = &reply.result
             && let Some(read) = page.reads.first()
             && let Err(error) = self.check_generation(read).await
@@ -178,7 +184,7 @@ impl Caller for Filter {
     }
 
     fn prefer(&self) -> Option<NodeId> {
-        None
+        self.queues.shortest()
     }
 }
 

@@ -4,6 +4,7 @@
 //! counts as empty from then on. If all are silent, the cluster is away, and none becomes a hole.
 
 mod filter;
+mod queues;
 
 use super::{
     Cluster, Missing, Nodes, Shape,

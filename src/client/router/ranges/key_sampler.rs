@@ -19,6 +19,7 @@ pub(super) struct KeySampler {
     /// The next request. `None`: there are no more keys, or a request has failed.
     request: Option<v1::ScanRequest>,
     is_asking: bool,
+    has_failed: bool,
     rows_per_part: usize,
     /// Rows since the last bound.
     rows: usize,
@@ -40,7 +41,14 @@ impl KeySampler {
             options: Some(eventual),
             ..Default::default()
         };
-        Self { request: Some(request), is_asking: false, rows_per_part, rows: 0, bounds: VecDeque::new() }
+        Self {
+            request: Some(request),
+            is_asking: false,
+            has_failed: false,
+            rows_per_part,
+            rows: 0,
+            bounds: VecDeque::new(),
+        }
     }
 
     /// Says how many rows fit into the latest page. It counts for the keys that are read from now on.
@@ -57,6 +65,7 @@ impl KeySampler {
 
     /// Takes the answer, or `None` after an error.
     pub(super) fn receive(&mut self, page: Option<v1::ScanReply>) {
+        self.has_failed = page.is_none();
         let v1::ScanReply { rows, next_page_token: page_token, .. } = page.unwrap_or_default();
         for row in rows {
             if self.rows >= self.rows_per_part {
@@ -74,6 +83,11 @@ impl KeySampler {
     /// The next bound, in the order of the scan.
     pub(super) fn next_bound(&mut self) -> Option<Bytes> {
         self.bounds.pop_front()
+    }
+
+    /// Whether the keys after the last bound that was taken fit into one page.
+    pub(super) fn has_reached_end(&self) -> bool {
+        !self.has_more() && !self.has_failed
     }
 
     /// Whether more bounds may follow.

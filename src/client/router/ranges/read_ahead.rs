@@ -44,6 +44,8 @@ const PAGES_FIRST: usize = 2;
 /// The same if the scan is [known to be long](ReadAhead::expecting): one for each replica. A new TCP connection needs eight
 /// round trips for its first page, so all should begin at once.
 const PAGES_FIRST_OF_LONG: usize = 3;
+/// Such a scan has this many sampled lanes for each page in flight, so that one slow connection does not hold up the others.
+const LANES_PER_PAGE_OF_LONG: usize = 4;
 /// A scan of this many rows is known to be long.
 const LONG_SCAN_ROWS: u64 = 5_000;
 /// Rows in the first page of such a scan. They only show how large rows are.
@@ -102,6 +104,7 @@ pub struct ReadAhead<'a> {
     round_trip: Duration,
     /// Whether the next page is a short one, after which the lanes begin.
     is_trial_due: bool,
+    sampled_lanes_max: usize,
     window: Window,
     sampler: Option<KeySampler>,
 }
@@ -128,6 +131,7 @@ impl<'a> ReadAhead<'a> {
             page_rows: 0,
             round_trip: Duration::ZERO,
             is_trial_due: false,
+            sampled_lanes_max: reach.partitions,
             window: Window::new(PAGES_FIRST, PAGE_TIME),
             sampler: None,
         }
@@ -151,7 +155,12 @@ impl<'a> ReadAhead<'a> {
         if rows < LONG_SCAN_ROWS || self.round_trip < LONG_LINK || self.reach.partitions == 1 {
             return self;
         }
-        Self { is_trial_due: true, window: Window::new(PAGES_FIRST_OF_LONG, PAGE_TIME + self.round_trip), ..self }
+        Self {
+            is_trial_due: true,
+            sampled_lanes_max: LANES_PER_PAGE_OF_LONG * self.reach.partitions,
+            window: Window::new(PAGES_FIRST_OF_LONG, PAGE_TIME + self.round_trip),
+            ..self
+        }
     }
 
     /// The next page. The last one has no token; after it or an error, this must not be called again.
@@ -259,12 +268,18 @@ impl<'a> ReadAhead<'a> {
             let next = if self.is_reverse() { Span::new(bound, None) } else { Span::new(Bytes::new(), Some(bound)) };
             self.add_lane(&rest, &next);
         }
+        if let Some(rest) = self.rest_to_divide()
+            && self.sampler.as_ref().is_some_and(KeySampler::has_reached_end)
+        {
+            self.add_lane(&rest, &rest);
+        }
         self.sampler.take_if(|sampler| !sampler.has_more());
     }
 
     /// The keys of the last lane, if another lane may take some of them.
     fn rest_to_divide(&self) -> Option<Span> {
-        let has_room = self.lanes.len() <= self.reach.partitions;
+        let lanes_max = if self.sampler.is_some() { self.sampled_lanes_max } else { self.reach.partitions };
+        let has_room = self.lanes.len() <= lanes_max;
         self.lanes.back().filter(|last| has_room && !last.is_asking && last.pages.is_empty())?.left.clone()
     }
 
@@ -286,11 +301,12 @@ impl<'a> ReadAhead<'a> {
         }
         let ahead = self.lanes.len() - 1;
         let mut in_flight = self.lanes.iter().filter(|lane| lane.is_asking).count();
+        let in_flight_max = self.window.pieces().min(self.reach.partitions);
         // The last lane waits for the sampler to divide it.
         let askers = if self.sampler.is_some() { ahead } else { ahead + 1 };
         for (at, lane) in self.lanes.iter_mut().enumerate().take(askers) {
             let is_awaited = at == 0 && lane.pages.is_empty();
-            let has_room = self.waiting_bytes < self.reach.bytes_max && in_flight < self.window.pieces();
+            let has_room = self.waiting_bytes < self.reach.bytes_max && in_flight < in_flight_max;
             let may_ask = is_awaited || at < ahead && !lane.has_failed && has_room;
             let Some(left) = lane.left.as_ref().filter(|_| may_ask && !lane.is_asking) else { continue };
             let page_token = page_token::with_rest(&self.request.page_token, left);

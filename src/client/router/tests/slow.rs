@@ -267,7 +267,7 @@ async fn a_scan_that_is_known_to_be_long_asks_for_its_first_full_pages_at_once()
     let mut pages = ReadAhead::new(scan, Reach::default()).over(round_trip).expecting(6_000);
     let mut keys: Vec<Bytes> = Vec::new();
     loop {
-        let page = pages.next(&router.routing().map(), &read).await.unwrap();
+        let page = pages.next(&router.routing().map(), read).await.unwrap();
         keys.extend(page.rows.into_iter().map(|row| row.key));
         if page.next_page_token.is_empty() {
             break;
