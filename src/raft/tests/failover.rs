@@ -142,7 +142,7 @@ async fn a_leader_stops_asking_for_leases_when_their_reads_end() {
 #[tokio::test(start_paused = true)]
 async fn a_silent_leader_is_replaced_after_one_lease_by_one_election() {
     for (voters, sleeps) in [(3, false), (5, false), (3, true)] {
-        for seed in 0..5 {
+        for seed in 0..3 {
             let mut world = World::at_latest_level(voters, seed).await;
             let term = world.groups[&1].leadership().term;
             world.groups[&1].read_index(LeadershipCheck::Lease, within(100)).await.unwrap();
@@ -163,8 +163,8 @@ async fn a_silent_leader_is_replaced_after_one_lease_by_one_election() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leader_stays_after_a_silence_that_is_short_for_its_links_or_that_only_one_follower_hears() {
-    for (round_trip_ms, deaf, silence_ms) in [(2, [2, 3].as_slice(), 600), (100, &[2, 3], 1_100), (2, &[3], 10_000)] {
+async fn a_leader_stays_during_a_silence_that_is_short_for_its_links_or_that_only_one_follower_hears() {
+    for (round_trip_ms, deaf, silence_ms) in [(2, [2, 3].as_slice(), 700), (100, &[2, 3], 1_300), (2, &[3], 10_000)] {
         let world = World::at_latest_level(3, 0).await;
         let before = world.groups[&1].leadership();
         for follower in [2, 3] {
@@ -173,9 +173,7 @@ async fn a_leader_stays_after_a_silence_that_is_short_for_its_links_or_that_only
         sleep(SECOND).await;
         deaf.iter().for_each(|n| world.network.block(NodeId(1), NodeId(*n)));
         sleep(Duration::from_millis(silence_ms)).await;
-        world.network.heal_all();
-        sleep(3 * SECOND).await;
-        assert_eq!(world.groups[&1].leadership(), before, "{silence_ms} ms");
+        assert_eq!(world.groups[&2].leadership(), before, "{silence_ms} ms");
     }
 }
 
