@@ -1,8 +1,8 @@
 //! Nodes are short of a resource at times, so the planners split the partitions of the workloads, and move leaders and replicas.
 
-use super::context::Context;
+use super::context::{Context, key_of};
 use meridian_placement::pressure::{Pressure, Resource};
-use rand::RngExt as _;
+use rand::{RngExt as _, rngs::StdRng};
 use std::sync::Arc;
 
 /// Runs are short, so nodes look more often than real ones.
@@ -10,13 +10,27 @@ const LOOK_EVERY_MS: u64 = 250;
 /// After this many looks without a shortage, no node is pressed.
 const CALMING_LOOKS: usize = 10;
 
+/// Counts large reads in the keyspace of the first workload. Real ones would make the run slow.
+fn invent_reads(context: &Context, rng: &mut StdRng) {
+    let partitions = context.plan.workloads.first().map(|work| context.partitions(work.keyspace())).unwrap_or_default();
+    let Some(busy) = partitions.first() else { return };
+    let replicas = context.world.awake().into_iter().filter_map(|n| context.world.node(n).partition(busy.id));
+    for leader in replicas.filter(|replica| replica.group().is_leader()) {
+        (0..16).for_each(|_| leader.counters().read(&key_of("pressure", rng.random_range(0..256)), 256 << 10));
+    }
+}
+
 /// Keeps the node that serves the most bytes short of a resource, until the faults end. Now and then it chooses again.
 pub(super) async fn cause(context: Arc<Context>) {
+    if context.plan.workloads.iter().any(|work| work.workload.needs_one_partition()) {
+        return;
+    }
     let rng = &mut context.stream("pressure");
     let world = &context.world;
     let resource = [Resource::Cpu, Resource::Link, Resource::Disk][rng.random_range(0..3)];
     let mut short = None;
     while context.has_faults() {
+        invent_reads(&context, rng);
         if short.is_none() || rng.random_bool(0.1) {
             short = world.awake().into_iter().max_by_key(|n| world.node(*n).served().bytes_per_s);
         }

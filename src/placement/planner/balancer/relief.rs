@@ -22,6 +22,8 @@ use std::collections::{BTreeMap, BTreeSet};
 pub(super) const LEADER_COOLDOWN_MS: u64 = 15_000;
 /// A partition stays as it is for this long after a change, because its leader hands over only while it is stable.
 const SETTLE_MS: u64 = 2_500;
+/// The same after a step that names another leader. A further move could otherwise remove the replica that still leads.
+const HAND_OVER_MS: u64 = 11_000;
 /// Steps go on for this long after the last node has come near its share.
 const FINISH_MS: u64 = 60_000;
 /// A node is near its share between these multiples of it.
@@ -53,26 +55,27 @@ pub(super) struct Relief {
     active_until_ms: u64,
     /// The loads of the nodes when `active_until_ms` was set, as multiples of their shares.
     ratios: Vec<f64>,
-    /// When each partition was last seen changing.
-    changed_ms: BTreeMap<PartitionId, u64>,
+    /// Until when each partition is left alone.
+    settles_until_ms: BTreeMap<PartitionId, u64>,
 }
 
 impl Relief {
     pub(super) fn plan(&mut self, pass: Pass<'_, '_>, loads: &Loads, now_ms: u64) {
-        self.changed_ms.retain(|_, at| now_ms.saturating_sub(*at) < SETTLE_MS);
+        self.settles_until_ms.retain(|_, until_ms| *until_ms > now_ms);
         let has_waiting_item = pass.cluster.items.iter().any(|item| !item.movable[0]);
         for item in &mut pass.cluster.items {
             if !item.partition.is_stable() {
-                self.changed_ms.insert(item.partition.id, now_ms);
+                let until_ms = self.settles_until_ms.entry(item.partition.id).or_default();
+                *until_ms = (*until_ms).max(now_ms + SETTLE_MS);
             }
             // The leader of a partition that is due for a split stays, too: it has the samples for the split point.
-            if !item.movable[0] || self.changed_ms.contains_key(&item.partition.id) {
+            if !item.movable[0] || self.settles_until_ms.contains_key(&item.partition.id) {
                 item.movable = [false; 2];
             }
         }
         let nodes = pass.cluster.ring.len().max(1) as f64;
         let unit = apart(pass.cluster.node_loads.each_ref().map(|all| all.share.iter().sum::<f64>() / nodes));
-        let mut search = Search { pass, unit, weights: [1.0, weight_of_writes(loads), 1.0] };
+        let mut search = Search { pass, handed_over: Vec::new(), unit, weights: [1.0, weight_of_writes(loads), 1.0] };
         let ratios: Vec<f64> = search.slots().flat_map(|slot| search.ratios(slot)).collect();
         let is_any_far = ratios.iter().any(|ratio| !NEAR.contains(ratio));
         self.far_since_ms = is_any_far.then(|| self.far_since_ms.unwrap_or(now_ms));
@@ -84,7 +87,7 @@ impl Relief {
         if now_ms < self.active_until_ms {
             search.take_steps();
         }
-        self.changed_ms.extend(search.pass.decisions.iter().map(|decision| (decision.partition(), now_ms)));
+        self.settles_until_ms.extend(search.handed_over.iter().map(|id| (*id, now_ms + HAND_OVER_MS)));
     }
 }
 
@@ -114,6 +117,8 @@ type Candidate = (f64, Vec<Shift>);
 
 struct Search<'r, 'a> {
     pass: Pass<'r, 'a>,
+    /// The partitions that have got another preferred leader.
+    handed_over: Vec<PartitionId>,
     weights: Amounts,
     /// The mean shares of a node.
     unit: Amounts,
@@ -191,6 +196,12 @@ impl Search<'_, '_> {
         let room = self.pass.limits.leaders_max.saturating_sub(self.pass.cluster.leaders_changed);
         if room < 2 || self.ratios(giver)[Measure::Leaders as usize] <= EVEN {
             return None;
+        }
+        // While nodes wait for rows, the others are all above their shares, and hand-overs between them would not last.
+        let has_empty_node = self.slots().any(|slot| self.ratios(slot)[Measure::Bytes as usize] < *NEAR.start());
+        if has_empty_node && self.pass.cluster.moving_all > 0 {
+            let lacks = |shift: &Shift| self.ratios(shift.to)[Measure::Leaders as usize] < 1.0;
+            return self.best(self.hand_overs(giver).filter(lacks).map(|shift| vec![shift]));
         }
         let pairs = |first: Shift| self.hand_overs(first.to).map(move |second| vec![first, second]);
         self.best(self.hand_overs(giver).map(|shift| vec![shift]))
@@ -274,9 +285,13 @@ impl Search<'_, '_> {
                     self.pass.cluster.record_move(item, from, to, Measure::Bytes);
                 } else if self.pass.cluster.items[item].on[0] != to {
                     self.pass.cluster.record_move(item, from, to, Measure::Leaders);
+                    self.handed_over.push(self.pass.cluster.items[item].partition.id);
                 }
             }
-            self.pass.push_target(of_item[0].item, !of_item[0].is_replica, why.clone());
+            let first = self.pass.cluster.items[shifts[0].item].partition.id;
+            let why =
+                if of_item[0].item == shifts[0].item { why.clone() } else { format!("its leader takes over {first}") };
+            self.pass.push_target(of_item[0].item, !of_item[0].is_replica, why);
         }
     }
 }
