@@ -113,8 +113,9 @@ impl MergePlanner {
 /// The load of a partition, if it may be merged.
 fn idle_load(partition: &Partition, loads: &Loads) -> Option<PartitionLoad> {
     let load = *loads.0.get(&partition.id)?;
-    let idle = load.reads_per_s.saturating_add(load.writes_per_s) <= IDLE_REQUESTS
-        && u64::from(load.traffic_per_s) <= IDLE_BYTES;
+    let requests = load.reads_per_s.saturating_add(load.writes_per_s);
+    // The average of the bytes takes minutes to fade after the last request.
+    let idle = requests == 0 || (requests <= IDLE_REQUESTS && u64::from(load.traffic_per_s) <= IDLE_BYTES);
     let was_split = partition.epoch.bounds > AS_CREATED && partition.id != DRIVER;
     (idle && was_split && partition.is_stable()).then_some(load)
 }
