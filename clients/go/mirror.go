@@ -1,6 +1,7 @@
 package meridian
 
 import (
+	"bytes"
 	"context"
 	"math/rand/v2"
 	"sync"
@@ -55,6 +56,8 @@ func (m *Mirror) load(c call) (*Watch, *Error) {
 	}
 	rows := map[string]Row{}
 	err = m.keyspace.scan(c.afresh(), m.keys, []ReadOption{At(watch.resolved)}, func(row Row) bool {
+		// The row may outlast its neighbours.
+		row.Value = bytes.Clone(row.Value)
 		rows[row.Key] = row
 		return true
 	})

@@ -16,7 +16,7 @@ const (
 	// The pause after a survey doubles. The first survey is often disturbed by the start of the program.
 	surveyPauseMin, surveyPauseMax = 10 * time.Second, time.Minute
 	// The pause ends after this time if a read needs the distance of a new node.
-	newNodePause = time.Second
+	newNodePause = 200 * time.Millisecond
 	// The time for a dial or a ping.
 	probeMax = 2 * time.Second
 	// A node gets between pingsMin and pingsMax pings, as many as fit into pingingTime.
@@ -26,7 +26,7 @@ const (
 	// A linearizable get leaves the leader only if that saves this time, and half of the round trip.
 	savingMin = time.Millisecond
 	// A lone caller cannot use two replicas at once. So its turn at one lasts for this many messages on average.
-	loneTurnMessages = 64
+	loneTurnMessages = 1024
 )
 
 // distance has the round trips to one node. The target is empty if the node has never answered.
@@ -59,7 +59,7 @@ type nearest struct {
 	// Set during a survey and the pause after it. Only that goroutine uses `pause`.
 	isBusy atomic.Bool
 	pause  time.Duration
-	// Gets a signal when no survey has tried a wanted address.
+	// Gets a signal when a new node needs a survey.
 	newNode chan struct{}
 
 	mu sync.Mutex
@@ -164,7 +164,11 @@ func (n *nearest) refresh() {
 		case <-n.newNode:
 		default:
 		}
-		n.distances.Store(&found)
+		old := n.distances.Swap(&found)
+		// A new node may seem far only because this client keeps it busy. Reads leave it now, so a second survey tells.
+		if all := newRanking(&found, slices.Collect(maps.Keys(found))); len(found) > len(*old) && all.equals < len(all.nodes) {
+			notify(n.newNode)
+		}
 		n.pause = min(max(2*n.pause, surveyPauseMin), surveyPauseMax)
 		c := n.client.newCall(n.client.ctx)
 		c.pause(newNodePause)

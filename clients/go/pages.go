@@ -18,10 +18,14 @@ const (
 	fieldKey, fieldValue, fieldVersion, fieldExpires, fieldLease protowire.Number = 1, 2, 3, 4, 5
 )
 
-// scanPage is a ScanReply, read without a message for each row. The next page reuses its memory, except for keys and
-// values. Each of those has its own, so that a row which the caller keeps does not keep its page.
+// Values lie in copies of up to this size. So they take few allocations, and a row that the caller keeps does not keep its page.
+const pieceBytes = 8 << 10
+
+// scanPage is a ScanReply, read without a message for each row. The next page reuses its memory, except for the pieces.
 type scanPage struct {
-	rows      []Row
+	// Each is an encoded PackedRows.
+	pieces    [][]byte
+	rowCount  uint64
 	nextToken []byte
 	reads     []*pb.ReadInfo
 	checks    []*pb.RangeCheck
@@ -51,8 +55,9 @@ func (r *readInfo) reset() *pb.ReadInfo {
 }
 
 func (p *scanPage) reset() {
-	clear(p.rows)
-	p.rows = p.rows[:0]
+	clear(p.pieces)
+	p.pieces = p.pieces[:0]
+	p.rowCount = 0
 	p.nextToken = nil
 	p.reads = p.reads[:0]
 	p.checks = nil
@@ -62,14 +67,14 @@ func (p *scanPage) reset() {
 
 // decodeReply is a decoder.
 func (p *scanPage) decodeReply(answer []byte) *Error {
-	reply := fields{rest: answer}
+	reply := fields{message: answer}
 	if !reply.find(fieldScan) {
 		if err := decode(answer, &pb.Reply{}); err != nil {
 			return err
 		}
 		return damaged(errDamaged)
 	}
-	if err := p.decode(reply.bytes); err != nil {
+	if err := p.decode(reply.bytes()); err != nil {
 		return damaged(err)
 	}
 	return nil
@@ -78,29 +83,33 @@ func (p *scanPage) decodeReply(answer []byte) *Error {
 // decode reads an encoded ScanReply.
 func (p *scanPage) decode(message []byte) (err error) {
 	p.reset()
-	f := fields{rest: message}
+	f := fields{message: message}
+	hasPlainRows := false
 	for f.next() {
 		switch f.number {
 		case fieldRows:
-			err = p.addRow(f.bytes)
+			hasPlainRows = true
 		case fieldPackedRows:
-			err = p.addRows(f.bytes)
+			err = p.addRows(f.bytes())
 		case fieldNextPageToken:
-			p.nextToken = bytes.Clone(f.bytes)
+			p.nextToken = bytes.Clone(f.bytes())
 		case fieldReads:
-			err = p.addRead(f.bytes)
+			err = p.addRead(f.bytes())
 		case fieldCovered:
-			p.covered = append(p.covered, f.bytes...)
+			p.covered = append(p.covered, f.bytes()...)
 		case fieldChecks:
 			check := &pb.RangeCheck{}
 			p.checks = append(p.checks, check)
-			err = check.UnmarshalVT(f.bytes)
+			err = check.UnmarshalVT(f.bytes())
 		case fieldSkipped:
 			p.skipped = f.integer
 		}
 		if err != nil {
 			return err
 		}
+	}
+	if hasPlainRows {
+		return p.addRows(message)
 	}
 	return f.err
 }
@@ -114,35 +123,71 @@ func (p *scanPage) addRead(message []byte) error {
 	return p.reads[len(p.reads)-1].UnmarshalVT(message)
 }
 
-func (p *scanPage) addRows(packed []byte) error {
-	f := fields{rest: packed}
+// addRows copies the rows of a message into pieces. A larger row gets a piece of its own.
+func (p *scanPage) addRows(message []byte) error {
+	var start, end int
+	f := fields{message: message}
 	for f.find(fieldRows) {
-		if err := p.addRow(f.bytes); err != nil {
-			return err
+		if f.end-start > pieceBytes && end > start {
+			p.pieces = append(p.pieces, bytes.Clone(message[start:end]))
+			start = end
 		}
+		end = f.end
+		p.rowCount++
+	}
+	if end > start {
+		p.pieces = append(p.pieces, bytes.Clone(message[start:end]))
 	}
 	return f.err
 }
 
-func (p *scanPage) addRow(message []byte) error {
-	p.rows = append(p.rows, Row{})
-	row := &p.rows[len(p.rows)-1]
-	f := fields{rest: message}
+// each passes the rows to a function until that returns false. It reports whether the function has accepted all.
+func (p *scanPage) each(take func(Row) bool) (bool, *Error) {
+	for _, piece := range p.pieces {
+		rows := fields{message: piece}
+		for rows.find(fieldRows) {
+			if row, err := decodeRow(rows.bytes()); err != nil {
+				return false, damaged(err)
+			} else if !take(row) {
+				return false, nil
+			}
+		}
+	}
+	return true, nil
+}
+
+// lastKey needs a page with rows.
+func (p *scanPage) lastKey() []byte {
+	var row fields
+	rows := fields{message: p.pieces[len(p.pieces)-1]}
+	for rows.find(fieldRows) {
+		row.message = rows.bytes()
+	}
+	if !row.find(fieldKey) {
+		return nil
+	}
+	return row.bytes()
+}
+
+// decodeRow leaves the value in the message, without room for an append.
+func decodeRow(message []byte) (Row, error) {
+	var r Row
+	f := fields{message: message}
 	for f.next() {
 		switch f.number {
 		case fieldKey:
-			row.Key = string(f.bytes)
+			r.Key = string(f.bytes())
 		case fieldValue:
-			row.Value = bytes.Clone(f.bytes)
+			r.Value = f.bytes()
 		case fieldVersion:
-			row.Version = f.integer
+			r.Version = f.integer
 		case fieldExpires:
-			row.Expires = timeOf(f.integer)
+			r.Expires = timeOf(f.integer)
 		case fieldLease:
-			row.Lease = f.integer
+			r.Lease = f.integer
 		}
 	}
-	return f.err
+	return r, f.err
 }
 
 // timeOf returns the zero time for 0.

@@ -26,6 +26,8 @@ const (
 	// A message costs both sides as much as many requests. So while this many wait for answers, new ones are held back
 	// until they are as many, and for this time at most.
 	busyRequests, holdMax = 16, time.Millisecond
+	// An attempt that names its partition gets a quarter of the time, within these limits.
+	routedMin, routedMax = 500 * time.Millisecond, 2500 * time.Millisecond
 )
 
 // Callers encode their own requests and decode their own answers. The pipeline only joins and splits them, with the
@@ -260,7 +262,7 @@ func (l *link) take(message []byte) (_ []byte, hasMore bool) {
 		limit := min(left, attemptMax) * 9 / 10
 		if a.hasRoute {
 			// The node asks no other replica, so time must be left for an attempt without the route.
-			limit = min(limit, max(limit/4, pingAfter))
+			limit = min(limit, max(limit/4, routedMin), routedMax)
 		}
 		message = a.appendTo(message, limit)
 		if a.trace != nil {
@@ -314,15 +316,15 @@ func (l *link) receive(stream grpc.ClientStream) error {
 func (l *link) match(message []byte, answered []*attempt) ([]*attempt, error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	replies := fields{rest: message}
+	replies := fields{message: message}
 	for replies.find(fieldReplies) {
-		reply := fields{rest: replies.bytes}
+		reply := fields{message: replies.bytes()}
 		if !reply.find(fieldID) {
 			continue
 		}
 		if a := l.pending[reply.integer]; a != nil {
 			delete(l.pending, a.id)
-			a.answer = replies.bytes
+			a.answer = replies.bytes()
 			answered = append(answered, a)
 		}
 	}

@@ -17,8 +17,10 @@ type Range struct {
 	offset              int
 }
 
+var noBounds = &pb.KeyRange{}
+
 // All has all keys.
-func All() Range { return Range{bounds: &pb.KeyRange{}} }
+func All() Range { return Range{bounds: noBounds} }
 
 // From has this key and all higher ones.
 func From(start string) Range { return All().From(start) }
@@ -30,7 +32,7 @@ func Between(start, end string) Range { return From(start).To(end) }
 func Only(key string) Range { return From(key).Through(key) }
 
 // Prefix has the keys that begin with these bytes.
-func Prefix(prefix string) Range { return Range{bounds: &pb.KeyRange{}, prefix: prefix} }
+func Prefix(prefix string) Range { return Range{bounds: noBounds, prefix: prefix} }
 
 // From keeps this key and the higher ones. No bound changes its meaning with [Range.Reverse].
 func (r Range) From(key string) Range {

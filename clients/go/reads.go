@@ -106,6 +106,8 @@ type reading struct {
 	options pb.ReadOptions
 	session *Session
 	report  func(*pb.ReadInfo)
+	// The partition that the last request has named, or nil.
+	named *part
 }
 
 func (k Keyspace) reading(options []ReadOption) *reading {
@@ -140,6 +142,9 @@ func (r *reading) isEventual() bool {
 
 func (r *reading) observe(infos ...*pb.ReadInfo) {
 	for _, info := range infos {
+		if r.named != nil {
+			info.SessionToken = r.named.completeToken(info.SessionToken)
+		}
 		r.client.observe(r.session, info.GetSessionToken())
 		if r.report != nil {
 			// The function may keep its message.
@@ -219,6 +224,7 @@ func (k Keyspace) get(c call, key string, g *getter) (*pb.GetReply, *Error) {
 	if err == nil && g.isUnconfirmed() {
 		way.part.table.list.waryGets.Store(waryAfterMiss)
 		g.request.Route = nil
+		g.info.Reset()
 		err = g.send(c, way, &g.request, into(&g.reply))
 	}
 	if err != nil {

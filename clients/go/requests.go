@@ -42,10 +42,7 @@ func (c call) send(request *pb.Request, decode decoder) *Error {
 			a.message.Free()
 		}
 		if err != nil && a.hasRoute {
-			// The node may have an older map than the client.
-			if err.Kind == "WRONG_PARTITION" || err.Kind == "NOT_LEADER" || err.Kind == "KEYSPACE_UNKNOWN" {
-				err = &Error{Kind: "LEADER_UNKNOWN", Message: err.Message}
-			}
+			err = errorOfReplica(err)
 			request.Route = nil
 			a.body = a.body[:request.SizeVT()]
 			// It was encoded before.
@@ -53,6 +50,19 @@ func (c call) send(request *pb.Request, decode decoder) *Error {
 		}
 		return err
 	})
+}
+
+// errorOfReplica interprets the error of an attempt that has named its partition.
+func errorOfReplica(err *Error) *Error {
+	switch err.Kind {
+	case "WRONG_PARTITION", "NOT_LEADER", ErrKeyspaceUnknown:
+		// The node may only have another map than the client.
+		return &Error{Kind: "LEADER_UNKNOWN", Outcome: err.Outcome, Message: err.Message}
+	case "SESSION_EXPIRED":
+		// A replica says "unknown" only because of earlier attempts, and this is the first.
+		return err.with(NotApplied)
+	}
+	return err
 }
 
 // decoder reads an encoded Reply. It must keep none of these bytes.

@@ -46,6 +46,9 @@ func (w route) expects(read *pb.ReadInfo) bool {
 		// A former leader answers as a follower.
 		return read.Node == w.leader && read.Role != pb.Role_ROLE_FOLLOWER
 	}
+	if read.Role == pb.Role_ROLE_LEADER && read.Node != w.part.led.GetNode() {
+		return false
+	}
 	return read.Partition == w.part.Id && read.Epoch.GetMembers() <= w.part.Epoch.GetMembers()
 }
 
@@ -99,7 +102,7 @@ func (n *nearest) routeTo(p *part) (route, distance) {
 	return route{link: l, part: p, hasReplica: l != nil && p.knowsMembers() && !l.isSuspect.Load()}, d
 }
 
-// orNearer replaces the way to a far leader.
+// orNearer replaces the way to a far leader. A follower gets only a read index from there, so the rows cross one link.
 func (n *nearest) orNearer(way route) route {
 	far := way.link.leastRoundTrip()
 	// The median keeps the noise of a busy machine from looking like distance.
@@ -110,8 +113,6 @@ func (n *nearest) orNearer(way route) route {
 		return way
 	}
 	if near, d := n.routeTo(way.part); near.link != nil && saves(d) {
-		// The node decides whether its replica or the leader answers.
-		near.hasReplica = false
 		return near
 	}
 	return way
@@ -131,11 +132,11 @@ func (r *reading) routeOfGet(keyspace string, key []byte) route {
 	return way
 }
 
-// mayNamePartition reports whether the request may have a Route. A replica knows no fall-back, asks no other replica for
-// older rows, and leaves the version of the map out of the token that OnRead would show.
+// mayNamePartition reports whether the request may have a Route. A replica knows no fall-back, and asks no other replica
+// for older rows.
 func (r *reading) mayNamePartition(way route) bool {
 	o := &r.options
-	if !way.hasReplica || o.OnUnavailable != 0 || o.At != 0 || o.LockWaiter != 0 || r.report != nil {
+	if !way.hasReplica || o.OnUnavailable != 0 || o.At != 0 || o.LockWaiter != 0 {
 		return false
 	}
 	// The session may have written to a partition that the table lacks.
@@ -151,8 +152,9 @@ func (r *reading) send(c call, way route, request *pb.Request, decode decoder) *
 	hadRoute := request.Route != nil
 	c.first = way.link
 	err := c.send(request, decode)
+	r.named = nil
 	if request.Route != nil {
-		r.session.seePartition(way.part)
+		r.named = way.part
 	} else if hadRoute && c.isAlive() {
 		// The partition may have been split or moved.
 		way.part.table.list.refresh()

@@ -61,9 +61,7 @@ func (k Keyspace) newScanner(keys Range, options []ReadOption) *scanner {
 func (s *scanner) release() {
 	s.scanState = scanState{}
 	s.page.reset()
-	if cap(s.page.rows) <= 2*shortScanRows {
-		scanners.Put(s)
-	}
+	scanners.Put(s)
 }
 
 func (s *scanner) isReverse() bool { return s.scan.Order == pb.Order_ORDER_DESCENDING }
@@ -99,7 +97,7 @@ func (s *scanner) nextPage(c call) *Error {
 		return err
 	}
 	s.acceptPage()
-	if s.request.Route != nil && uint64(len(s.page.rows)) < *s.scan.Limit {
+	if s.request.Route != nil && s.page.rowCount < *s.scan.Limit {
 		return s.narrow()
 	}
 	return nil
@@ -109,8 +107,8 @@ func (s *scanner) acceptPage() {
 	s.observe(s.page.reads...)
 	s.scan.PageToken = s.page.nextToken
 	s.hasMore = len(s.scan.PageToken) > 0
-	if rows := s.page.rows; s.hasMore && len(rows) > 0 {
-		s.lastKey = []byte(rows[len(rows)-1].Key)
+	if s.hasMore && s.page.rowCount > 0 {
+		s.lastKey = s.page.lastKey()
 	}
 }
 
@@ -136,7 +134,7 @@ func (s *scanner) narrow() *Error {
 		rest.Lower = &pb.Bound{Key: covered.Range.GetUpper().GetKey(), Inclusive: true}
 	}
 	s.scan.Range = rest
-	s.scan.Limit = new(*s.scan.Limit - uint64(len(s.page.rows)))
+	s.scan.Limit = new(*s.scan.Limit - s.page.rowCount)
 	s.scan.Offset -= s.page.skipped
 	s.routedPages++
 	return nil

@@ -25,6 +25,8 @@ func (c *call) checkScan(keys Range) *Error {
 
 // Scan returns the rows of a range in the order of their keys. It fetches them in pages, each at a moment of its own
 // unless you pass [At]. A long scan reads up to 8 MiB ahead. It ends after an error.
+//
+// You may keep and change values. A value keeps up to 8 KiB of its neighbours in memory, so copy it if you keep only few.
 func (k Keyspace) Scan(ctx context.Context, keys Range, options ...ReadOption) iter.Seq2[Row, error] {
 	return func(yield func(Row, error) bool) {
 		c := k.begin(ctx, "scan")
@@ -50,10 +52,8 @@ func (k Keyspace) scan(c call, keys Range, options []ReadOption, take func(Row) 
 		if err := pages.next(c); err != nil {
 			return err
 		}
-		for _, row := range s.page.rows {
-			if !take(row) {
-				return nil
-			}
+		if wantsMore, err := s.page.each(take); !wantsMore {
+			return err
 		}
 	}
 	return nil
@@ -87,12 +87,18 @@ func (k Keyspace) page(c call, keys Range, size int, cursor string, options []Re
 	defer s.release()
 	s.scan.PageToken = token
 	var rows []Row
+	add := func(row Row) bool {
+		rows = append(rows, row)
+		return true
+	}
 	for s.hasMore && len(rows) < size {
 		s.scan.PageRows = uint32(min(size-len(rows), pageRowsMax))
 		if err := s.nextPage(c); err != nil {
 			return Page{}, err
 		}
-		rows = append(rows, s.page.rows...)
+		if _, err := s.page.each(add); err != nil {
+			return Page{}, err
+		}
 	}
 	return Page{rows, hex.EncodeToString(s.scan.PageToken)}, nil
 }

@@ -90,14 +90,15 @@ func (s *Session) mapVersion() uint64 {
 	return s.seen[mapRecord][0]
 }
 
-// seePartition keeps later reads from being routed by a map from before the partition's last split or merge. For a request
-// without a Route, the node does that. The session may be nil.
-func (s *Session) seePartition(p *part) {
-	if s != nil && p.Epoch.GetBounds() > 1 {
-		record := [recordBytes]byte{1}
-		binary.BigEndian.PutUint64(record[9:], p.table.mapVersion)
-		s.join(record[:])
+// completeToken keeps later reads of a session from being routed by a map from before the partition's last split or merge.
+// For a request without a Route, the node does that.
+func (p *part) completeToken(token []byte) []byte {
+	if p.Epoch.GetBounds() <= 1 {
+		return token
 	}
+	record := [recordBytes]byte{1}
+	binary.BigEndian.PutUint64(record[9:], p.table.mapVersion)
+	return append(token, record[:]...)
 }
 
 // partitionTime returns the version that the partition of a read had reached, or 0 if the answer does not say.

@@ -346,6 +346,10 @@ func (t *Txn) fetchRange(k Keyspace, keys Range, spare int, rows map[string]Row)
 	if keys.limit != nil {
 		scan.Limit = new(*keys.limit + uint64(spare))
 	}
+	add := func(row Row) bool {
+		rows[row.Key] = row
+		return true
+	}
 	for s.hasMore {
 		err := s.nextPage(t.shared.call)
 		if err != nil && err.Field == "with_checks" {
@@ -363,8 +367,8 @@ func (t *Txn) fetchRange(k Keyspace, keys Range, spare int, rows map[string]Row)
 		for _, info := range s.page.reads {
 			t.moment.note(info, partitionTime(info))
 		}
-		for _, row := range s.page.rows {
-			rows[row.Key] = row
+		if _, err := s.page.each(add); err != nil {
+			return err
 		}
 	}
 	return nil

@@ -44,45 +44,51 @@ func (p *messagePool) Get(length int) *[]byte {
 
 func (p *messagePool) Put(buffer *[]byte) { p[bits.Len(uint(cap(*buffer)-1))].Put(buffer) }
 
-// fields steps through an encoded message.
+// fields steps through an encoded message. It keeps positions, because writing a slice costs more during a garbage collection.
 type fields struct {
-	rest []byte
-	err  error
-	// The current field. Its type decides which of the two values is set.
-	number  protowire.Number
-	integer uint64
-	bytes   []byte
+	message []byte
+	err     error
+	// The current field: its value if that is a number, and otherwise the place of its bytes.
+	number     protowire.Number
+	integer    uint64
+	start, end int
 }
+
+func (f *fields) bytes() []byte { return f.message[f.start:f.end:f.end] }
 
 // next returns false at the end of the message, and after an error.
 func (f *fields) next() bool {
-	if len(f.rest) == 0 {
+	rest := f.message[f.end:]
+	if len(rest) == 0 {
 		return false
 	}
-	number, kind, length := protowire.ConsumeTag(f.rest)
-	if length < 0 {
-		f.err = errDamaged
-		return false
+	// Most tags have one byte.
+	number, kind := protowire.DecodeTag(uint64(rest[0]))
+	tagLength := 1
+	if rest[0] >= 0x80 {
+		number, kind, tagLength = protowire.ConsumeTag(rest)
 	}
-	value := f.rest[length:]
-	f.number = number
+	var content []byte
+	length := -1
 	f.integer = 0
-	f.bytes = nil
-	switch kind {
-	case protowire.BytesType:
-		f.bytes, length = protowire.ConsumeBytes(value)
-	case protowire.VarintType:
-		f.integer, length = protowire.ConsumeVarint(value)
-	case protowire.Fixed64Type:
-		f.integer, length = protowire.ConsumeFixed64(value)
+	switch {
+	case tagLength < 0:
+	case kind == protowire.BytesType:
+		content, length = protowire.ConsumeBytes(rest[tagLength:])
+	case kind == protowire.VarintType:
+		f.integer, length = protowire.ConsumeVarint(rest[tagLength:])
+	case kind == protowire.Fixed64Type:
+		f.integer, length = protowire.ConsumeFixed64(rest[tagLength:])
 	default:
-		length = protowire.ConsumeFieldValue(number, kind, value)
+		length = protowire.ConsumeFieldValue(number, kind, rest[tagLength:])
 	}
 	if length < 0 {
 		f.err = errDamaged
 		return false
 	}
-	f.rest = value[length:]
+	f.number = number
+	f.end += tagLength + length
+	f.start = f.end - len(content)
 	return true
 }
 

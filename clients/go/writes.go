@@ -222,6 +222,7 @@ func (k Keyspace) written(w *Write, reply *pb.WriteReply) Written {
 // writer has the messages of one write, so that they can be reused.
 type writer struct {
 	request pb.Request
+	route   pb.Route
 	op      pb.Request_Put
 	put     pb.PutRequest
 	number  pb.WriteSession
@@ -277,8 +278,17 @@ func (k Keyspace) write(c call, w *Write) (Written, *Error) {
 	row := firstRow{k.name, m.prepare(k.name, w)}
 	way := k.client.leaders.route(row.keyspace, row.key)
 	c.first = way.link
+	// A replica leaves the version of the map out of the token for a session.
+	if way.hasReplica && w.session == nil {
+		m.route.Partition = way.part.Id
+		m.request.Route = &m.route
+	}
 	err := c.write(k.client.sessionsFor(w.previous), &m.request, &m.number, row, &m.reply)
 	way.confirm(m.info.Node, err)
+	if m.route.Partition != 0 && m.request.Route == nil {
+		// The partition may have been split.
+		way.part.table.list.refresh()
+	}
 	if err != nil {
 		return Written{}, err
 	}
