@@ -36,3 +36,20 @@ def wait_until_direct(cluster, programs, keys, requests=read_and_write):
 
     for program in programs:
         eventually(lambda: is_direct(program), f"{program.language} sends requests only to leaders")  # noqa: B023
+
+
+def requests_for(cluster, program, text, calls):
+    """Makes calls one after the other, and returns the requests that contain a text."""
+    with cluster.recording() as traffic:
+        for call in calls:
+            program(**call)
+    return traffic.naming(text)
+
+
+def wait_until_named(cluster, program, text, call):
+    """Waits until the requests of a call name their partition."""
+
+    def is_named():
+        return {request.names_partition() for request in requests_for(cluster, program, text, [call])} == {True}
+
+    eventually(is_named, f"{program.language} names the partition of {call}")

@@ -30,6 +30,9 @@ class Request:
         """How often a key, or a part of one, occurs in the request."""
         return self.encoded.count(text.encode("latin-1"))
 
+    def names_partition(self):
+        return self.method == "Pipeline" and kv.Request.FromString(self.encoded).HasField("route")
+
 
 class Tap:
     """Follows one connection. No gRPC library pads its frames, so this does not know padding."""

@@ -7,7 +7,8 @@ import pytest
 from runner.cluster import Cluster, eventually
 from runner.fixtures import connect, each
 from runner.program import put, step
-from runner.routes import receivers
+from runner.routes import receivers, requests_for, wait_until_named
+from runner.stalls import Stalls
 
 KEY = "near/row"
 WEAK = [{"level": "eventual"}, {"level": "bounded", "stalenessMs": 60_000}, {"session": "s"}]
@@ -53,6 +54,8 @@ def sites(tmp_path_factory):
 def test_linearizable_reads_go_to_the_near_node_and_lease_reads_to_the_leader(sites, thin):
     programs = sites.connect(thin)
     sites.wait_until_sent(programs, [step("get", KEY)], lambda: sites.near)
+    for program in programs:
+        wait_until_named(sites.cluster, program, KEY, step("get", KEY))
     requests = [step("get", KEY, level="lease"), put(KEY)]
     sites.wait_until_sent(programs, requests, lambda: sites.cluster.leader(sites.keyspace, KEY))
 
@@ -61,6 +64,19 @@ def test_weak_reads_of_several_rows_go_to_the_near_node(sites, thin):
     ranges = [step(op, prefix=KEY, level="eventual") for op in ("scan", "count")]
     requests = [*ranges, step("getMany", keys=[KEY], level="eventual")]
     sites.wait_until_sent(sites.connect(thin), requests, lambda: sites.near)
+
+
+def test_a_node_confirms_each_row_that_a_follower_lacks(sites, thin):
+    """It does so for a request that names no partition. Only the first get is sent twice."""
+    get = step("get", KEY, level="eventual")
+    sites.wait_until_sent(sites.connect(thin), [get], lambda: sites.near)
+    for program in thin:
+        with Stalls() as stalls:
+            wait_until_named(sites.cluster, program, KEY, get)
+            requests = requests_for(sites.cluster, program, "absent", 4 * [{**get, "key": "absent"}])
+        named = [request.names_partition() for request in requests]
+        is_follower = sites.cluster.leader(sites.keyspace, KEY) != sites.near
+        assert named == [True] + 4 * [False] or stalls.count or not is_follower, program.language
 
 
 def test_weak_reads_go_to_the_near_node_and_return_after_its_restart(sites, running):

@@ -11,7 +11,7 @@ from runner.cluster import PATIENCE, eventually
 from runner.fixtures import connect, each
 from runner.history import SPLITS
 from runner.program import Failure, put, result, results, step
-from runner.routes import ROUTED, wait_until_direct
+from runner.routes import ROUTED, wait_until_direct, wait_until_named
 from runner.stalls import Stalls
 
 
@@ -131,6 +131,9 @@ def test_a_client_opens_a_new_session_when_a_partition_has_forgotten_its_old_one
         return program("increment", key="n" + program.language, delta="1")["number"]
 
     each(programs, increment)
+    # A replica refuses a session with another outcome than a node that routes.
+    for program in programs:
+        wait_until_named(cluster, program, "n/named", put("n/named"))
     with cluster.plain() as stub:
         opened = stub.OpenSession(kv.OpenSessionRequest(), timeout=PATIENCE)
 

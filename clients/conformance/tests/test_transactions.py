@@ -13,6 +13,7 @@ from runner.cluster import PATIENCE, eventually
 from runner.fixtures import connect, each
 from runner.history import SPLITS
 from runner.program import costly_reads, interfere, put, results, step
+from runner.routes import requests_for
 from runner.snapshots import SnapshotRelay
 from runner.stalls import Stalls
 
@@ -37,6 +38,18 @@ def test_the_code_never_sees_two_moments(program):
         "transaction", steps=[step("get", "a"), interfere(put("a", "new"), put("x", "new")), step("get", "x")]
     )
     assert all(len(set(seen)) == 1 for seen in runs) and len(runs[-1]) == 2, runs
+
+
+@pytest.mark.parametrize(("stored", "verified"), [("abc", ["a", "ab"]), ("bc", ["ab", "abc"]), ("a", ["a", "abc"])])
+def test_a_verify_leaves_out_the_last_get_unless_an_earlier_row_is_absent(stored, verified, single, thin):
+    keyspace = single.keyspace("--split-at", "row/b,row/c")
+    single.load(keyspace, [(f"row/{letter}", "1") for letter in stored])
+    call = step("transaction", steps=[step("get", f"row/{letter}") for letter in "abc"])
+    for program in connect(thin, single.addresses, keyspace):
+        requests = requests_for(single, program, "row/", [call])
+        verifies = [one for one in requests if kv.Request.FromString(one.encoded).HasField("write")]
+        found = {"".join(letter for letter in "abc" if one.count(f"row/{letter}")) for one in verifies}
+        assert sorted(found) == verified, program.language
 
 
 @pytest.mark.parametrize("read", ["get", "scan"])

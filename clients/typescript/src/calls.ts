@@ -1,11 +1,12 @@
 import { Dialer } from './connection/dialer.js';
 import { Home } from './connection/home.js';
-import { Leaders, type Place, type RangePlace, type Route } from './connection/leaders.js';
 import type { Link } from './connection/link.js';
 import type { Method } from './connection/methods.js';
-import { Nearest } from './connection/nearest.js';
 import { type Caller, SHARE_OF_NODE } from './connection/pipeline.js';
+import { type Route, Routes } from './connection/routes.js';
 import type { SecurityOptions } from './connection/security.js';
+import type { Place } from './connection/table.js';
+import { finish, takeWriter } from './connection/writers.js';
 import { Failure, MeridianError, type Outcome, cancelled, errorOf, isBrief, withOutcome } from './errors.js';
 import { type Reply, Request, type WriteSession } from './generated/meridian/v1/kv.js';
 import { type Hooks, type Trace, observeCall } from './hooks.js';
@@ -17,6 +18,11 @@ import { SessionSlot } from './write-sessions.js';
 
 /** The most time that a node gets for one attempt. */
 const ATTEMPT_MAX_MS = 3_600_000;
+/** An attempt that names its partition gets a quarter of the time, within these limits. */
+const ROUTED_MIN_MS = 500;
+const ROUTED_MAX_MS = 2500;
+/** A replica can answer so only because its node has another map than the client. */
+const KINDS_OF_OTHER_MAP = ['WRONG_PARTITION', 'NOT_LEADER', 'KEYSPACE_UNKNOWN'];
 /** What a call needs beside its request, for `pendingBytesMax`. */
 const CALL_BYTES = 1 << 10;
 /** A write tries this many sessions. Partitions refuse old ones, and those of a node with a wrong clock. */
@@ -43,27 +49,24 @@ export interface Settings extends SecurityOptions, Hooks {
 /** An operation of the pipeline. */
 export type Op = Omit<Parameters<typeof Request.create>[0] & {}, 'id' | 'deadlineMs'>;
 
-/**
- * Where the first attempt of a request goes. With only a `place`, it goes to the leader of its first row; with only
- * `mayGoNear`, to the nearest node; with both, to the nearest node if the leader is far; with neither, home.
- */
-export interface Destination {
-  place?: Place | RangePlace;
-  mayGoNear?: boolean;
-}
-
 /** One attempt, for which the node has `limitMs`. */
 type Attempt<T> = (link: Link, limitMs: number) => Promise<T | Failure>;
 
 export const timeLeft = ({ deadline }: Plan): number => deadline - performance.now();
+
+function encode(op: Op, route?: Route): Uint8Array {
+  const request = Request.create(op);
+  if (route?.namesPartition) request.route = { partition: route.part!.id, tokens: undefined };
+  return finish(Request.encode(request, takeWriter()));
+}
 
 /** Makes calls, with retries. */
 export class Calls {
   readonly life = new AbortController();
   readonly dialer: Dialer;
   readonly home: Home;
-  readonly nearest: Nearest | undefined;
-  readonly #leaders: Leaders | undefined;
+  /** Undefined if all requests go home. */
+  readonly routes: Routes | undefined;
   readonly #plainWrites = new SessionSlot();
   /** A partition remembers 2 MiB of answers for each session. Previous rows must not push out those of other writes. */
   readonly #writesWithRows = new SessionSlot();
@@ -76,8 +79,7 @@ export class Calls {
   ) {
     this.dialer = new Dialer(settings, this.life.signal);
     this.home = new Home(addresses, this.dialer);
-    this.#leaders = settings.oneConnection ? undefined : new Leaders(this.home, this.dialer);
-    this.nearest = this.#leaders && new Nearest(this.home, this.#leaders, this.dialer);
+    this.routes = settings.oneConnection ? undefined : new Routes(this.home, this.dialer);
   }
 
   plan({ timeoutMs = this.settings.timeoutMs, signal }: CallOptions, trace?: Trace): Plan {
@@ -136,38 +138,42 @@ export class Calls {
   }
 
   /** Sends a request over a pipeline. */
-  async send(plan: Plan, op: Op, { place, mayGoNear }: Destination = {}, isWrite = false): Promise<Reply> {
-    const body = Request.encode(Request.create(op)).finish();
+  async send(plan: Plan, op: Op, route?: Route, isWrite = false): Promise<Reply> {
+    let body = encode(op, route);
     const bytes = body.length + CALL_BYTES;
     this.#admit(bytes, isWrite);
+    let hasPartition = route?.namesPartition;
+    const attempt: Attempt<Reply> = (link, limitMs) => {
+      if (route?.namesPartition) return this.#askReplica(link, body, limitMs, plan, route);
+      if (hasPartition) body = encode(op);
+      hasPartition = false;
+      return link.call(body, limitMs, plan);
+    };
     try {
-      const route = place && this.#leaders?.route(place);
-      const near = mayGoNear ? this.#nearLink(route) : undefined;
-      const first = near ?? route?.link;
-      const reply = await this.retry(plan, (link, limitMs) => link.call(body, limitMs, plan), isWrite, first);
-      if (route && !near) this.#leaders!.check(route, reply);
+      const reply = await this.retry(plan, attempt, isWrite, route?.link);
+      route?.check(reply);
       return reply;
     } finally {
       this.#pendingBytes -= bytes;
     }
   }
 
-  /** The link that the first attempt of a request would use, if that is up. */
-  linkFor({ place, mayGoNear }: Destination): Link | undefined {
-    const route = place && this.#leaders?.route(place);
-    const near = mayGoNear ? this.#nearLink(route) : undefined;
-    return near ?? route?.link ?? this.home.link;
-  }
-
   /** Sends a write under one sequence number, so that it is applied once. */
-  async write(plan: Plan, op: (session: WriteSession) => Op, place?: Place, returnsRows = false): Promise<Reply> {
+  async write(
+    plan: Plan,
+    op: (session: WriteSession) => Op,
+    place?: Place,
+    { returnsRows = false, mayNamePartition = false } = {},
+  ): Promise<Reply> {
     const slot = returnsRows ? this.#writesWithRows : this.#plainWrites;
     for (let count = 1; ; count++) {
       while (!slot.numbers?.isUsable) await this.#awaitSession(slot, plan);
       const { numbers } = slot;
+      const route = place && this.routes?.choose(place, 'leader');
+      if (route) route.namesPartition = mayNamePartition;
       const session = numbers.next();
       try {
-        const reply = await this.send(plan, op(session), { place }, true);
+        const reply = await this.send(plan, op(session), route, true);
         if (place) numbers.note(session, place, reply);
         return reply;
       } catch (error) {
@@ -220,8 +226,17 @@ export class Calls {
     return found instanceof Failure || this.#goesOn(plan) ? found : undefined;
   }
 
-  #nearLink(route: Route | undefined): Link | undefined {
-    return route ? this.nearest?.insteadOf(route.link) : this.nearest?.link();
+  /** Makes an attempt that names its partition. Later ones leave it to the node. */
+  async #askReplica(link: Link, body: Uint8Array, limitMs: number, plan: Plan, route: Route): Promise<Reply | Failure> {
+    // The node asks no other replica, so time must be left for another attempt.
+    const result = await link.call(body, Math.min(limitMs, Math.max(limitMs / 4, ROUTED_MIN_MS), ROUTED_MAX_MS), plan);
+    if (!(result instanceof Failure) || plan.signal?.aborted) return result;
+    route.fail();
+    // A replica says "unknown" only because of earlier attempts, and this is the first.
+    if (result.kind === 'SESSION_EXPIRED') return withOutcome(result, 'not applied');
+    return KINDS_OF_OTHER_MAP.includes(result.kind)
+      ? new Failure('LEADER_UNKNOWN', result.message, { outcome: result.outcome })
+      : result;
   }
 
   /** Waits for one try to open a session. All writes share it, so it does not end with the signal of one. */
@@ -240,7 +255,7 @@ export class Calls {
 
   #openSession(slot: SessionSlot, timeoutMs: number): NonNullable<SessionSlot['opening']> {
     const plan = this.plan({ timeoutMs });
-    const body = Request.encode(Request.create({ openSession: {} })).finish();
+    const body = encode({ openSession: {} });
     const done = this.retry(plan, (link, limitMs) => link.call(body, limitMs, plan))
       .then(({ openSession }) => void slot.begin(openSession!))
       .catch((error: MeridianError) => error)

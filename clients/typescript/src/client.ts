@@ -63,7 +63,6 @@ export async function connect(addresses: string | readonly string[], options: Cl
   const calls = new Calls(all, { ...options, timeoutMs, pendingBytesMax });
   try {
     const client = await calls.retry(calls.plan(options), () => Promise.resolve(new Client(calls)));
-    calls.nearest?.refresh();
     return client;
   } catch (error) {
     calls.life.abort();

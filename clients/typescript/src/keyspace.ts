@@ -4,8 +4,9 @@ import type { BatchItem } from './generated/meridian/v1/kv.js';
 import { Lock, type LockOptions } from './lock.js';
 import { type Bytes, COUNT, type CallOptions, FLAG, HEX, type Key, TIME, check, checkValue, keyOf } from './options.js';
 import { LIST, type ListOptions, type Page, RANGE, type Range, rangeOf, scanOf } from './ranges.js';
-import { ReadAhead } from './read-ahead.js';
 import { READ, type ReadOptions, Reading, Row } from './reads.js';
+import { ReadAhead } from './scan/read-ahead.js';
+import { Scanner } from './scan/scanner.js';
 import { observe } from './session.js';
 import { Mirror } from './watch/mirror.js';
 import { WATCH, Watch, type WatchOptions } from './watch/watch.js';
@@ -24,6 +25,7 @@ import {
 
 /** The most rows in one answer. */
 const PAGE_ROWS_MAX = 10_000;
+const SCAN = { ...LIST, ...READ };
 /** The most writes of `writeEach` that are under way. */
 const WINDOW = 1000;
 const INCREMENT = { ...WRITE, returnPrevious: FLAG, ttlMs: TIME };
@@ -172,15 +174,14 @@ export class Keyspace {
    * unless you pass `at`. A long scan reads up to about 25 MiB ahead. The timeout is for each page.
    */
   async *scan(options: ListOptions & ReadOptions = {}): AsyncGenerator<Row, void> {
-    check(options, { ...LIST, ...READ });
+    check(options, SCAN);
     const reading = new Reading(this.#calls, this.name, options);
-    const request = scanOf(options);
-    const pages = new ReadAhead(this.#calls, reading, request);
+    const pages = new ReadAhead(new Scanner(reading, scanOf(options)));
     try {
       do {
         const page = await this.#calls.run('scan', this.name, options, (plan) => pages.next(plan));
-        for (const row of page.rows) yield new Row(row);
-      } while (request.pageToken.length > 0);
+        for (const row of page.rows) yield row;
+      } while (pages.hasMore);
     } finally {
       pages.close();
     }
@@ -195,12 +196,13 @@ export class Keyspace {
     checkValue('size', options.size, COUNT);
     const reading = new Reading(this.#calls, this.name, options);
     const request = { ...scanOf(options), pageToken: Buffer.from(options.cursor ?? '', 'hex') };
+    const scanner = new Scanner(reading, request);
     return this.#calls.run('page', this.name, options, async (plan) => {
       const items: Row[] = [];
       do {
         request.pageRows = Math.min(options.size - items.length, PAGE_ROWS_MAX);
-        for (const row of (await reading.nextPage(plan, request)).rows) items.push(new Row(row));
-      } while (request.pageToken.length > 0 && items.length < options.size);
+        for (const row of (await scanner.next(plan)).rows) items.push(row);
+      } while (scanner.hasMore && items.length < options.size);
       return { items, next: request.pageToken.toString('hex') || undefined };
     });
   }
@@ -209,12 +211,8 @@ export class Keyspace {
   async count(options: Range & ReadOptions = {}): Promise<number> {
     check(options, { ...RANGE, ...READ });
     const reading = new Reading(this.#calls, this.name, options);
-    const request = { keyspace: this.name, range: rangeOf(options), options: reading.options };
-    const { count } = await this.#calls.run('count', this.name, options, (plan) =>
-      this.#calls.send(plan, { count: request }, reading.destination({ ...request, edge: 'lower' })),
-    );
-    count!.reads.forEach(reading.observe);
-    return Number(count!.count);
+    const range = rangeOf(options);
+    return this.#calls.run('count', this.name, options, (plan) => reading.count(plan, range));
   }
 
   /**

@@ -1,17 +1,19 @@
 import { isUtf8 } from 'node:buffer';
 import { randomBytes } from 'node:crypto';
-import type { Calls, Destination, Plan } from './calls.js';
-import type { Place, RangePlace } from './connection/leaders.js';
+import type { Calls, Plan } from './calls.js';
+import type { Route } from './connection/routes.js';
+import type { Place, RangePlace } from './connection/table.js';
 import { errorOf } from './errors.js';
-import { type GetReply, Order, ScanReply, type ScanRequest } from './generated/meridian/v1/kv.js';
+import type { GetReply } from './generated/meridian/v1/kv.js';
 import * as types from './generated/meridian/v1/types.js';
 import { CALL, type CallOptions, FLAG, FUNCTION, type Rules, TIME, VERSION, instanceOf, millisOf } from './options.js';
+import { NO_BYTES, isBeyond, restAbove } from './scan/covered.js';
 import { Session, observe } from './session.js';
 
 /** The most keys in one `BatchGet`. */
 const KEYS_MAX = 1000;
-/** The feature level from which a scan can have an offset or a delimiter. */
-const LEVEL_OF_OFFSETS = 6;
+/** After a follower has found no row, this many eventual gets of the keyspace expect the same. So few are sent twice. */
+const WARY_AFTER_MISS = 16;
 /** The levels, in the order of their numbers in the API. */
 const LEVELS = ['linearizable', 'lease', 'bounded', 'session', 'eventual'] as const;
 
@@ -133,8 +135,8 @@ export class Reading {
   readonly #isWeak: boolean;
 
   constructor(
-    private readonly calls: Calls,
-    private readonly keyspace: string,
+    readonly calls: Calls,
+    readonly keyspace: string,
     private readonly given: ReadOptions,
   ) {
     const { consistency, maxStalenessMs, session, orDegrade, at } = given;
@@ -165,17 +167,55 @@ export class Reading {
     });
   };
 
-  /** A read of several keys has no `place`, because they may have several leaders. */
-  destination(place?: Place | RangePlace): Destination {
-    if (this.#isWeak) return { mayGoNear: true };
+  /** The way for a read that begins at this place. */
+  route(place: Place | RangePlace): Route | undefined {
+    if (this.#isWeak) return this.calls.routes?.choose(place, 'nearest');
     const { consistency, lockWaiter, reserveFor } = this.options;
     // Only the leader has the lease, and the queues of rows.
-    return { place, mayGoNear: consistency !== types.Consistency.CONSISTENCY_LEASE && !lockWaiter && !reserveFor };
+    const needsLeader = consistency === types.Consistency.CONSISTENCY_LEASE || lockWaiter || reserveFor;
+    return this.calls.routes?.choose(place, needsLeader ? 'leader' : 'leader or nearer');
+  }
+
+  /** Lets the request name its partition if it may. A replica knows no fall-back, and asks no other one for older rows. */
+  #namePartition(route: Route | undefined): void {
+    const { onUnavailable, at, lockWaiter } = this.options;
+    if (!route?.part || route.replica === 'unknown' || onUnavailable || at || lockWaiter) return;
+    const { table } = route.part;
+    // The session may have written to a partition that the table lacks.
+    if ((this.given.session?.mapVersion ?? 0n) > table.mapVersion) table.refresh();
+    else route.namesPartition = true;
+  }
+
+  /** The same for a range. A replica would refuse neither inverted bounds nor wrong integers. */
+  nameRange(route: Route | undefined, range: types.KeyRange, needsOnePart: boolean): void {
+    const table = route?.part?.table;
+    if (!table?.hasOrderedBytes || isBeyond(range.lower?.key ?? NO_BYTES, range.upper)) return;
+    if (!needsOnePart || table.isInOnePart(range)) this.#namePartition(route);
+  }
+
+  /**
+   * Keeps later reads of the session from being routed by a map from before the partition's last split or merge. For a
+   * request that names no partition, the node does that.
+   */
+  observeRoute(route: Route | undefined): void {
+    const { session } = this.given;
+    if (session && route?.namesPartition && route.part!.epoch!.bounds > 1n)
+      session.seeMap(route.part!.table.mapVersion);
   }
 
   async get(plan: Plan, key: Buffer): Promise<GetReply> {
     const request = { keyspace: this.keyspace, key, options: this.options };
-    const { get } = await this.calls.send(plan, { get: request }, this.destination(request));
+    const isEventual = this.options.consistency === types.Consistency.CONSISTENCY_EVENTUAL;
+    const route = isEventual ? this.calls.routes?.chooseForEventualGet(request) : this.route(request);
+    this.#namePartition(route);
+    let { get } = await this.calls.send(plan, { get: request }, route);
+    // The row may be absent only because the replica lags.
+    if (isEventual && route?.namesPartition && !get!.found && get!.read?.role !== types.Role.ROLE_LEADER) {
+      route.part!.table.waryGets = WARY_AFTER_MISS;
+      route.namesPartition = false;
+      ({ get } = await this.calls.send(plan, { get: request }, route));
+    }
+    this.observeRoute(route);
     this.observe(get!.read);
     return get!;
   }
@@ -187,7 +227,8 @@ export class Reading {
     while (missing.length > 0) {
       const asked = missing.splice(-KEYS_MAX);
       const request = { keyspace, options, keys: asked.map((index) => keys[index]!), partial: true };
-      const { batchGet } = await this.calls.send(plan, { batchGet: request }, this.destination());
+      const route = this.route({ keyspace, key: request.keys[0]! });
+      const { batchGet } = await this.calls.send(plan, { batchGet: request }, route);
       for (const [at, item] of batchGet!.items.entries()) {
         // An item without `read` did not fit into the answer.
         if (item.read) replies[asked[at]!] = item;
@@ -198,32 +239,18 @@ export class Reading {
     return replies;
   }
 
-  /** Reads a page, and moves the request on to the next one. */
-  async nextPage(plan: Plan, request: ScanRequest): Promise<ScanReply> {
-    if (request.offset > 0n || request.delimiter.length > 0) {
-      await this.calls.requireLevel(plan, LEVEL_OF_OFFSETS, 'a scan with an offset or a delimiter', false);
+  async count(plan: Plan, range: types.KeyRange): Promise<number> {
+    const { keyspace, options } = this;
+    const op = { count: { keyspace, range, options } };
+    const route = this.route({ keyspace, range, edge: 'lower' });
+    this.nameRange(route, range, true);
+    let { count } = await this.calls.send(plan, op, route);
+    if (route?.namesPartition && restAbove(count!.covered?.range, range)) {
+      route.fail();
+      ({ count } = await this.calls.send(plan, op, route));
     }
-    // A node passes packed rows on as they are.
-    const op = { scan: { ...this.complete(request), packed: true } };
-    const { scan } = await this.calls.send(plan, op, this.destinationOfPage(request));
-    // `PackedRows` has its rows in the same field as `ScanReply`.
-    if (scan!.packedRows.length > 0) scan!.rows = ScanReply.decode(scan!.packedRows).rows;
-    return this.acceptPage(request, scan!);
-  }
-
-  /** Returns the request with the keyspace and the options of this read. */
-  complete(request: ScanRequest): ScanRequest {
-    return { ...request, keyspace: this.keyspace, options: this.options };
-  }
-
-  destinationOfPage({ range, order, pageToken }: ScanRequest): Destination {
-    const edge = order === Order.ORDER_DESCENDING ? 'upper' : 'lower';
-    return this.destination({ keyspace: this.keyspace, range: range!, edge: pageToken.length > 0 ? 'unknown' : edge });
-  }
-
-  acceptPage(request: ScanRequest, page: ScanReply): ScanReply {
-    page.reads.forEach(this.observe);
-    request.pageToken = page.nextPageToken;
-    return page;
+    this.observeRoute(route);
+    count!.reads.forEach(this.observe);
+    return Number(count!.count);
   }
 }

@@ -3,7 +3,10 @@ import { errorOf } from './errors.js';
 
 /** A token has a record for each partition: the format 1, and the partition, a log index and a version. */
 const RECORD_BYTES = 25;
+const INDEX_AT = 9;
 const VERSION_AT = 17;
+/** The record of partition 0 has a version of the map as its log index. */
+const MAP_RECORD = '010000000000000000';
 
 /**
  * Remembers what one user has written and read. Pass it as the option `session` to writes and reads: a read then sees
@@ -30,14 +33,28 @@ export class Session {
     return Buffer.concat([...this.#records.values()]);
   }
 
+  /** @internal The oldest version of the map by which a read may be routed. */
+  get mapVersion(): bigint {
+    return this.#records.get(MAP_RECORD)?.readBigUInt64BE(INDEX_AT) ?? 0n;
+  }
+
+  /** @internal */
+  seeMap(version: bigint): void {
+    if (version <= this.mapVersion) return;
+    const record = Buffer.alloc(RECORD_BYTES);
+    record.write(MAP_RECORD, 'hex');
+    record.writeBigUInt64BE(version, INDEX_AT);
+    this.join(record);
+  }
+
   /** @internal */
   join(token: Buffer): void {
     for (let at = 0; at < token.length; at += RECORD_BYTES) {
       const record = token.subarray(at, at + RECORD_BYTES);
-      const partition = record.toString('hex', 0, 9);
+      const partition = record.toString('hex', 0, INDEX_AT);
       const known = this.#records.get(partition) ?? Buffer.from(record);
       // The index and the version are big-endian, so the higher bytes are the higher number.
-      for (const from of [9, VERSION_AT]) {
+      for (const from of [INDEX_AT, VERSION_AT]) {
         if (record.compare(known, from, from + 8, from, from + 8) > 0) record.copy(known, from, from, from + 8);
       }
       this.#records.set(partition, known);

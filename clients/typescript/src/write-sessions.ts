@@ -1,5 +1,5 @@
 import type { Plan } from './calls.js';
-import type { Place } from './connection/leaders.js';
+import type { Place } from './connection/table.js';
 import type { MeridianError } from './errors.js';
 import { DeleteRequest, type OpenSessionReply, type Reply, type WriteSession } from './generated/meridian/v1/kv.js';
 

@@ -149,7 +149,9 @@ export async function sendWrite(
     request.session = session;
     return item;
   };
-  const { write } = await calls.write(plan, op, request, request.returnPrevious);
+  // A replica leaves the version of the map out of the token for a session.
+  const traits = { returnsRows: request.returnPrevious, mayNamePartition: !reader };
+  const { write } = await calls.write(plan, op, request, traits);
   observe(calls.dialer, reader, write!.info);
   return writtenOf(write!);
 }
@@ -161,7 +163,7 @@ export async function sendBatch(calls: Calls, plan: Plan, keyspace: string, item
   const lowest = requests.reduce((one, other) => (one.key.compare(other.key) <= 0 ? one : other));
   const returnsRows = requests.some(({ returnPrevious }) => returnPrevious);
   const op = (session: WriteSession) => ({ write: { keyspace, items, atomic: true, session } });
-  const { batch } = await calls.write(plan, op, { keyspace, key: lowest.key }, returnsRows);
+  const { batch } = await calls.write(plan, op, { keyspace, key: lowest.key }, { returnsRows });
   for (const { write } of batch!.items) observe(calls.dialer, reader, write!.info);
   return batch!.items.map(({ write }) => writtenOf(write!));
 }

@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"reflect"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -169,6 +170,33 @@ func testReusedMessages(t *testing.T, cluster *meridiantest.Cluster) {
 	}
 	if string(first) != "A" || len(token) == 0 || !bytes.Equal(kept.SessionToken, token) {
 		t.Error(string(first), kept)
+	}
+}
+
+func testScannedRows(t *testing.T, cluster *meridiantest.Cluster) {
+	client, rows := newClient(t, cluster)
+	lease, err := client.Lease(t.Context(), time.Hour)
+	succeeds(t, err)
+	_, err = rows.Batch(t.Context(),
+		meridian.Put("whole/a", []byte("A"), meridian.WithLease(lease)),
+		meridian.Put("whole/b", bytes.Repeat([]byte("B"), 40_000), meridian.TTL(time.Hour)),
+		meridian.Put("whole/c", []byte("C")))
+	succeeds(t, err)
+	var kept []meridian.Row
+	for _, keys := range []meridian.Range{meridian.Prefix("whole/"), meridian.Prefix("whole/").Reverse().Limit(3)} {
+		for row, err := range rows.Scan(t.Context(), keys) {
+			succeeds(t, err)
+			_ = append(row.Value, make([]byte, 100)...)
+			kept = append(kept, row)
+		}
+	}
+	if len(kept) != 6 {
+		t.Fatal(len(kept))
+	}
+	for _, row := range kept {
+		if stored, _, err := rows.Get(t.Context(), row.Key); !reflect.DeepEqual(row, stored) {
+			t.Error(row.Key, err)
+		}
 	}
 }
 

@@ -106,6 +106,7 @@ func TestWhatOnlyGoHas(t *testing.T) {
 		"a transaction with little time runs again":    testShortDeadline,
 		"rows of a transaction share no bytes":         testSharedBytes,
 		"reused messages share no bytes with results":  testReusedMessages,
+		"scanned rows are whole, and share no bytes":   testScannedRows,
 		"a transaction cannot be used after its end":   testLateUse,
 		"errors of JSON name the key":                  testJSON,
 		"logs and hooks have no keys and values":       testLog,

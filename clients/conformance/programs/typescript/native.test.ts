@@ -43,6 +43,16 @@ void test('an offset or a delimiter is refused where it would be ignored', async
   await assert.rejects(rows.deleteRange({ after: '' }), /all: true/);
 });
 
+void test('scanned rows are whole', async () => {
+  const lease = await cluster.client.lease(3_600_000);
+  await rows.put('whole/a', 'A', { lease });
+  await rows.put('whole/b', 'B'.repeat(40_000), { ttlMs: 3_600_000 });
+  await rows.put('whole/c', '');
+  const { items } = await rows.page({ prefix: 'whole/', size: 5 });
+  assert.deepEqual(items, await rows.getMany(['whole/a', 'whole/b', 'whole/c']));
+  await lease.revoke();
+});
+
 void test('an option that is undefined keeps its meaning, and warns once', async () => {
   await nextTurn();
   const before = warnings.length;

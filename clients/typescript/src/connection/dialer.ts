@@ -6,6 +6,7 @@ import { Link, type LinkContext } from './link.js';
 import { resolve } from './names.js';
 import { type SecurityOptions, type Token, secure } from './security.js';
 import { TokenSource } from './tokens.js';
+import { Turns } from './turns.js';
 
 /** A race asks the next node when the last one has not answered for this long. */
 const NEXT_NODE_MS = 250;
@@ -15,6 +16,7 @@ export const DIAL_MS = 5000;
 /** Makes the links of a client, and replaces them when its token changes. */
 export class Dialer {
   readonly identity: Identity;
+  readonly turns = new Turns();
   /** The highest version in any answer. Later writes get higher ones. */
   #seen = 0n;
   readonly #tokens: TokenSource;
@@ -30,6 +32,7 @@ export class Dialer {
     this.#context = {
       signal,
       hooks: settings,
+      turns: this.turns,
       seen: () => this.#seen,
       onRefusal: (link) => void this.renewToken(link),
     };

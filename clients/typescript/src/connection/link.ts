@@ -8,6 +8,7 @@ import { Health, TICK_MS } from './health.js';
 import { type Method, PING } from './methods.js';
 import { type Caller, Pipeline, type PipelineStream } from './pipeline.js';
 import type { Security } from './security.js';
+import type { Turns } from './turns.js';
 import { Wire } from './wire.js';
 
 /** The largest answer is a batch of gets, or the changes of one transaction with their previous rows. */
@@ -26,6 +27,7 @@ export const RETIRE_MS = 2000;
 
 /** What all links of a client share. */
 export interface LinkContext {
+  turns: Turns;
   /** Ends the links. */
   signal: AbortSignal;
   hooks: Hooks;
@@ -47,6 +49,8 @@ export class Link {
   trouble = '';
   isSilent = false;
   streams = 0;
+  /** Until then, weak reads name no partition here. */
+  suspectUntil = 0;
   /** Called again and again while the link is silent or has trouble. */
   onAlarm: (cause: string) => void = () => {};
   readonly token: string | undefined;
@@ -93,6 +97,7 @@ export class Link {
     this.#pipeline = new Pipeline({
       open: () => this.#openPipeline(),
       seen: context.seen,
+      turns: context.turns,
       noteSend: () => this.#noteSend(),
     });
     this.#life = controllerOf(context.signal);

@@ -31,4 +31,9 @@ export const SNAPSHOT = method('Kv/Snapshot', kv.SnapshotRequest, kv.SnapshotRep
 export const WATCH_ROWS = method('Kv/WatchRows', kv.WatchRowsRequest, kv.WatchRowsReply);
 export const PING = method('Topology/ListEndpoints', topology.ListEndpointsRequest, topology.ListEndpointsReply);
 export const LIST_LEADERS = method('Topology/ListLeaders', topology.ListLeadersRequest, topology.ListLeadersReply);
+export const LIST_PARTITIONS = method(
+  'Topology/ListPartitions',
+  topology.ListPartitionsRequest,
+  topology.ListPartitionsReply,
+);
 export const WATCH_MAP = method('Topology/Watch', topology.WatchRequest, topology.TopologyUpdate);

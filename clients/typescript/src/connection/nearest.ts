@@ -1,20 +1,20 @@
 import { Failure } from '../errors.js';
 import type { Dialer } from './dialer.js';
 import type { Home } from './home.js';
-import type { Leaders } from './leaders.js';
+import { LINKS_MAX, type Leaders } from './leaders.js';
 import type { Link } from './link.js';
 
 /** The pause after a survey doubles. The first survey is often disturbed by the start of the program. */
 const SURVEY_PAUSE_MIN_MS = 10_000;
 const SURVEY_PAUSE_MAX_MS = 60_000;
-/** The most addresses that one survey dials. */
-const SURVEYED_MAX = 32;
+/** The pause ends after this time if a read needs the distance of a new node. */
+const NEW_NODE_PAUSE_MS = 200;
 /** The time for a dial or a ping. */
 const PROBE_MS = 2000;
 /** A node gets between `PINGS_MIN` and `PINGS_MAX` pings, as many as fit into `PINGING_MS`. */
 const PINGS_MIN = 4;
 const PINGS_MAX = 16;
-const PINGING_MS = 500;
+const PINGING_MS = 50;
 /** Round trips that differ by less than this, or by a tenth, count as equal. */
 const EQUAL_WITHIN_MS = 0.3;
 /** A linearizable get leaves the leader only if that saves this time, and half of the round trip. */
@@ -28,10 +28,17 @@ interface Distance {
   medianMs: number;
 }
 
-const isAsNear = (one: Distance, other: Distance): boolean =>
-  one.leastMs <= other.leastMs + Math.max(EQUAL_WITHIN_MS, other.leastMs / 10);
+/** The nodes that can serve a read, the nearest first. */
+interface Ranking {
+  nodes: Distance[];
+  /** This many are equally near. They are sorted by address, so partitions with the same members share their messages. */
+  equals: number;
+}
 
-async function measure(link: Link): Promise<Distance | undefined> {
+/** The addresses between which a read chooses. Undefined: all known nodes. */
+type Members = string[] | undefined;
+
+async function measure(address: string, link: Link): Promise<Distance | undefined> {
   const times: number[] = [];
   const end = performance.now() + PINGING_MS;
   while (times.length < PINGS_MIN || (times.length < PINGS_MAX && performance.now() < end)) {
@@ -40,23 +47,34 @@ async function measure(link: Link): Promise<Distance | undefined> {
     times.push(performance.now() - began);
   }
   times.sort((a, b) => a - b);
-  return { address: link.address, target: link.target, leastMs: times[0]!, medianMs: times[times.length >> 1]! };
+  // Earlier pings count, too. Otherwise a node would seem far because this client keeps it busy.
+  return { address, target: link.target, leastMs: link.health.roundTripMs, medianMs: times[times.length >> 1]! };
 }
 
-/** Puts the nearest node first. If several are as near, a random one comes first, which spreads many clients. */
-function rank(nodes: Distance[]): Distance[] {
-  nodes.sort((a, b) => a.leastMs - b.leastMs);
-  const equals = nodes.filter((one) => isAsNear(one, nodes[0]!)).length;
-  const chosen = nodes.splice(Math.floor(Math.random() * equals), 1);
-  return [...chosen, ...nodes];
+function rank(nodes: Distance[]): Ranking {
+  // The median keeps the noise of a busy machine from looking like distance.
+  const bestMs = Math.min(...nodes.map(({ medianMs }) => medianMs));
+  const limitMs = bestMs + Math.max(EQUAL_WITHIN_MS, bestMs / 10);
+  const near = nodes.filter(({ leastMs }) => leastMs <= limitMs).sort((a, b) => (a.address < b.address ? -1 : 1));
+  const far = nodes.filter(({ leastMs }) => leastMs > limitMs).sort((a, b) => a.leastMs - b.leastMs);
+  return { nodes: [...near, ...far], equals: near.length };
 }
 
-/** Finds the node with the shortest round trip. No call waits for a survey of the nodes, or for a link. */
+/**
+ * Finds the nodes with the shortest round trip. It measures only nodes between which a read has to choose. No call waits
+ * for a survey, or for a link.
+ */
 export class Nearest {
-  #ranking: Distance[] = [];
+  /** A node that has never answered has no distance. */
+  readonly #distances = new Map<string, Distance | undefined>();
+  /** By list of members, since the last survey. The key for all known nodes is `home`. */
+  #rankings = new WeakMap<object, Ranking>();
+  /** The addresses for the next survey. */
+  readonly #wanted = new Set<string>();
+  #wantsNewNode = false;
   /** Infinity during a survey. */
-  #nextSurveyAt = 0;
-  #pauseMs = SURVEY_PAUSE_MIN_MS;
+  #surveyedAt = -Infinity;
+  #pauseMs = 0;
 
   constructor(
     private readonly home: Home,
@@ -64,64 +82,78 @@ export class Nearest {
     private readonly dialer: Dialer,
   ) {}
 
-  /** Surveys the nodes in the background, unless that has just happened. */
-  refresh(): void {
-    if (performance.now() >= this.#nextSurveyAt) void this.#survey();
-  }
-
   /**
    * Returns the link to the nearest node that is up. Asking for the link to a failed node makes the client dial it, so
    * reads return there.
    */
-  link(): Link | undefined {
-    this.refresh();
-    const home = this.#distanceOf(this.home.link);
-    for (const node of this.#ranking) {
-      if (home && isAsNear(home, node)) break;
+  link(members: Members, accepts?: (node: Distance) => boolean): Link | undefined {
+    const { nodes, equals } = this.#rankingOf(members);
+    const turn = this.dialer.turns.of(equals);
+    for (let at = 0; at < nodes.length; at++) {
+      const node = nodes[at < equals ? (turn + at) % equals : at]!;
+      if (accepts && !accepts(node)) continue;
       const link = this.leaders.linkTo(node.address);
       // A name with several IP addresses may have led to another node this time.
       if (link?.target === node.target) return link;
     }
-    return this.home.link;
+    return undefined;
   }
 
-  /** Returns the link to the nearest node if a linearizable get should go there, and not to this leader. */
-  insteadOf(leader: Link): Link | undefined {
-    this.refresh();
-    const far = this.#distanceOf(leader);
-    if (!far || far.leastMs <= SAVING_MIN_MS) return undefined;
-    const link = this.link();
-    const near = this.#distanceOf(link);
-    // The median keeps the noise of a busy machine from looking like distance.
-    return near && far.leastMs > near.medianMs + Math.max(SAVING_MIN_MS, near.leastMs) ? link : undefined;
+  /** Returns the link to a near node if a linearizable read should go there, and not to this leader. */
+  insteadOf(leader: Link, members: Members): Link | undefined {
+    const farMs = leader.health.roundTripMs;
+    if (farMs <= SAVING_MIN_MS) return undefined;
+    const saves = (near: Distance): boolean => farMs > near.medianMs + Math.max(SAVING_MIN_MS, near.leastMs);
+    return this.link(members, (near) => near.target !== leader.target && saves(near));
   }
 
-  #distanceOf(link: Link | undefined): Distance | undefined {
-    return this.#ranking.find(({ target }) => target === link?.target);
+  /** Whether no member is nearer than this one. */
+  isNear(address: string | undefined, members: Members): boolean {
+    const { nodes, equals } = this.#rankingOf(members);
+    return nodes.some((node, at) => at < equals && node.address === address);
+  }
+
+  #rankingOf(members: Members): Ranking {
+    let ranking = this.#rankings.get(members ?? this.home);
+    if (!ranking) {
+      const addresses = members ?? [...new Set([this.home.address, ...this.home.candidates()])];
+      for (const address of addresses) this.#want(address);
+      ranking = rank(addresses.flatMap((address) => this.#distances.get(address) ?? []));
+      this.#rankings.set(members ?? this.home, ranking);
+    }
+    const pauseMs = this.#wantsNewNode ? NEW_NODE_PAUSE_MS : this.#pauseMs;
+    if (performance.now() >= this.#surveyedAt + pauseMs) void this.#survey();
+    return ranking;
+  }
+
+  #want(address: string): void {
+    if (this.#wanted.size >= LINKS_MAX) return;
+    this.#wanted.add(address);
+    this.#wantsNewNode ||= !this.#distances.has(address);
   }
 
   async #survey(): Promise<void> {
-    this.#nextSurveyAt = Infinity;
-    const [first] = this.#ranking;
-    const home = this.home.link;
-    const dials = this.#candidates().map(async (address) =>
-      address === home?.address ? home : this.dialer.dial(address, PROBE_MS),
-    );
-    const links = (await Promise.all(dials)).filter((link): link is Link => !(link instanceof Failure));
+    this.#surveyedAt = Infinity;
+    const dials = [...this.#wanted].map(async (address) => {
+      const shared = this.leaders.openLink(address);
+      return { address, shared, link: shared ?? (await this.dialer.dial(address, PROBE_MS)) };
+    });
+    if (this.#distances.size > 4 * LINKS_MAX) this.#distances.clear();
+    const knownBefore = this.#distances.size;
     // All nodes are pinged at the same time, so that the load of this process delays them alike.
-    const found = (await Promise.all(links.map(measure))).filter((node) => node !== undefined);
-    for (const link of links) if (link !== home) link.close('the round trip is measured');
-    // The nearest node keeps its place while it is down.
-    if (first && !found.some(({ address }) => address === first.address)) found.push(first);
-    this.#ranking = rank(found);
-    this.#nextSurveyAt = performance.now() + this.#pauseMs;
-    this.#pauseMs = Math.min(2 * this.#pauseMs, SURVEY_PAUSE_MAX_MS);
-  }
-
-  /** Begins with the nearest node so far, because a node names only some of the others. */
-  #candidates(): string[] {
-    const nearest = this.#ranking.slice(0, 1).map(({ address }) => address);
-    const all = new Set([...nearest, this.home.address, ...this.home.candidates(), ...this.leaders.addresses()]);
-    return [...all].slice(0, SURVEYED_MAX);
+    const pings = (await Promise.all(dials)).map(async ({ address, shared, link }) => {
+      const distance = link instanceof Failure ? undefined : await measure(address, link);
+      if (!shared && !(link instanceof Failure)) link.close('the round trip is measured');
+      // A node keeps its distance while it is down.
+      this.#distances.set(address, distance ?? this.#distances.get(address));
+    });
+    await Promise.all(pings);
+    this.#rankings = new WeakMap();
+    this.#wanted.clear();
+    const { nodes, equals } = rank([...this.#distances.values()].filter((node) => node !== undefined));
+    // A new node may seem far only because this client keeps it busy. Reads leave it now, so a second survey tells.
+    this.#wantsNewNode = this.#distances.size > knownBefore && equals < nodes.length;
+    this.#surveyedAt = performance.now();
+    this.#pauseMs = Math.min(Math.max(2 * this.#pauseMs, SURVEY_PAUSE_MIN_MS), SURVEY_PAUSE_MAX_MS);
   }
 }

@@ -1,9 +1,10 @@
-import { BinaryWriter } from '@bufbuild/protobuf/wire';
 import type { ClientDuplexStream } from '@grpc/grpc-js';
 import { Failure, cancelled, failureOfReply, isMismatch, withOutcome } from '../errors.js';
 import { type PipelineReply, type Reply, RequestTrace } from '../generated/meridian/v1/kv.js';
 import type { Trace, TraceContext } from '../hooks.js';
 import { onAbort } from '../signals.js';
+import type { Turns } from './turns.js';
+import { finish, takeWriter } from './writers.js';
 
 /** A message takes further requests while it stays below this size. */
 const MESSAGE_BYTES = 256 << 10;
@@ -32,6 +33,7 @@ export interface Carrier {
   /** Returns the highest version in any answer. */
   seen(): bigint;
   noteSend(): void;
+  turns: Turns;
 }
 
 /** A request that waits for its answer. */
@@ -52,6 +54,8 @@ export class Pipeline {
   #stream: PipelineStream | undefined;
   #lastId = 0;
   #flushIsDue = false;
+  /** Whether the last request was answered in a message of its own, and no other one waits. */
+  #isIdle = false;
   /** The bytes of requests whose callers gave up after the last answer. They may still be on their way. */
   #abandonedBytes = 0;
   /** The bytes of messages that the stream has not passed to its socket. */
@@ -92,8 +96,7 @@ export class Pipeline {
       const attempt: Attempt = { id: ++this.#lastId, body, context, limitMs, began, deadline, resolve };
       this.#pending.set(attempt.id, attempt);
       this.#unsent.add(attempt);
-      if (!this.#flushIsDue) setImmediate(this.#flush);
-      this.#flushIsDue = true;
+      this.#flushSoon();
       if (!signal) return;
       const stop = onAbort(signal, () => this.#abandon(attempt, cancelled(signal)));
       attempt.resolve = (answer) => {
@@ -124,6 +127,15 @@ export class Pipeline {
     attempt.resolve(withOutcome(failure, isUnsent || isMismatch(failure) ? 'not applied' : 'unknown'));
   }
 
+  /** A lone caller does not wait for other events. Requests that it makes together still share a message. */
+  #flushSoon(): void {
+    if (this.#flushIsDue) return;
+    this.#flushIsDue = true;
+    if (this.#isIdle) process.nextTick(this.#flush);
+    else setImmediate(this.#flush);
+    this.#isIdle = false;
+  }
+
   /** Sends the requests of this turn of the event loop, in as few messages as possible. */
   readonly #flush = (): void => {
     while (this.#unsent.size > 0) {
@@ -131,6 +143,7 @@ export class Pipeline {
       if (!message) break;
       this.#stream ??= this.carrier.open().on('data', this.#receive);
       this.carrier.noteSend();
+      this.carrier.turns.noteMessage(this.#pending.size === 1);
       this.#writingBytes += message.length;
       const hasRoom = this.#stream.write(message, () => this.#onWritten(message.length));
       // The stream takes 16 messages of any size, and a call that ends cannot take its request back from there.
@@ -151,7 +164,7 @@ export class Pipeline {
   /** Fails the requests whose time is over, and returns nothing if no other waits. Timers may not have fired yet. */
   #nextMessage(): Uint8Array | undefined {
     const now = performance.now();
-    const message = new BinaryWriter().uint32(TAGS.seen).fixed64(this.carrier.seen());
+    const message = takeWriter().uint32(TAGS.seen).fixed64(this.carrier.seen());
     let bytes = 0;
     for (const attempt of this.#unsent) {
       const { id, body, context, deadline } = attempt;
@@ -169,7 +182,7 @@ export class Pipeline {
       message.raw(body).join();
       if (context) RequestTrace.encode({ id: BigInt(id), ...context }, message.uint32(TAGS.traces).fork()).join();
     }
-    return bytes > 0 ? message.finish() : undefined;
+    return bytes > 0 ? finish(message) : undefined;
   }
 
   readonly #receive = ({ replies }: PipelineReply): void => {
@@ -180,5 +193,6 @@ export class Pipeline {
       this.#pending.delete(id);
       attempt?.resolve(reply.error ? failureOfReply(reply.error) : reply);
     }
+    this.#isIdle = replies.length === 1 && this.#pending.size === 0;
   };
 }

@@ -26,10 +26,15 @@ export class Moment {
   /** `level` is the feature level of the cluster before the first read. */
   constructor(private readonly level: number) {}
 
+  /** Whether all nodes state the epoch of their rows. */
+  get trustsEpochs(): boolean {
+    return this.level >= LEVEL_OF_EPOCHS;
+  }
+
   /** Notes a result, and returns whether it is proved. An absent row and a page of a scan have no `version`. */
   add(read: ReadInfo | undefined, version?: bigint): boolean {
     const time = read && partitionTimeOf(read);
-    if (this.level < LEVEL_OF_EPOCHS || !read || time === undefined) return false;
+    if (!this.trustsEpochs || !read || time === undefined) return false;
     const clock = clockOf(read);
     // A transaction that holds locks can still write with a version below this time.
     if (!read.hasLocks && time > (this.#seen.get(clock) ?? -1n)) this.#seen.set(clock, time);

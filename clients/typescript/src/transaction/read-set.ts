@@ -1,15 +1,11 @@
 import { type Calls, type Plan, timeLeft } from '../calls.js';
 import { SNAPSHOT } from '../connection/methods.js';
+import type { RangePlace } from '../connection/table.js';
 import { MeridianError, errorOf } from '../errors.js';
-import {
-  type GetReply,
-  type RangeCheck,
-  RowCheck,
-  type ScanReply,
-  type ScanRequest,
-} from '../generated/meridian/v1/kv.js';
+import { type GetReply, type RangeCheck, RowCheck, type ScanRequest } from '../generated/meridian/v1/kv.js';
 import type * as types from '../generated/meridian/v1/types.js';
-import { Reading, randomOwner } from '../reads.js';
+import { Reading, type Row, randomOwner } from '../reads.js';
+import { type ScanPage, Scanner } from '../scan/scanner.js';
 import { partitionTimeOf } from '../session.js';
 import { Moment } from './moment.js';
 
@@ -58,6 +54,12 @@ export function nameOf(keyspace: string, key: Buffer): RowName {
 export const checkOf = (keyspace: string, key: Buffer, version: bigint | undefined): RowCheck =>
   RowCheck.create({ keyspace, key, condition: version ? { version } : { absent: true } });
 
+const placeOf = ({ keyspace, part }: RangeCheck): RangePlace => ({
+  keyspace,
+  range: part?.range ?? { lower: undefined, upper: undefined },
+  edge: 'lower',
+});
+
 export const conflict = (): MeridianError =>
   errorOf('TRANSACTION_CONFLICT', 'rows have changed since the transaction has read them', { outcome: 'not applied' });
 
@@ -103,21 +105,23 @@ export class ReadSet {
     }
     await this.#enter([...missing.keys()]);
     const proofs = await Promise.all([...missing].map(([keyspace, some]) => this.#fetchFrom(keyspace, some)));
-    if (proofs.includes(false)) await this.#prove();
+    if (!proofs.includes(false)) return;
+    const fetched = [...missing.values()].flat();
+    await this.#prove(fetched.length === 1 ? fetched[0] : undefined);
   }
 
-  async scan(keyspace: string, request: ScanRequest): Promise<types.Row[]> {
+  async scan(keyspace: string, request: ScanRequest): Promise<Row[]> {
     await this.#enter([keyspace]);
-    const reading = this.#reading(keyspace);
-    const rows: types.Row[] = [];
+    const scanner = new Scanner(this.#reading(keyspace), request);
+    const rows: Row[] = [];
     let isProved = true;
     request.withChecks = true;
     do {
-      const page = await this.#nextPage(reading, request).catch(this.#rethrow);
+      const page = await this.#nextPage(scanner).catch(this.#rethrow);
       for (const row of page.rows) rows.push(row);
       for (const check of page.checks) this.ranges.push({ ...check, readAt: this.#pin?.at ?? check.readAt });
       for (const read of page.reads) if (!this.#pin && !this.#moment.add(read)) isProved = false;
-    } while (request.pageToken.length > 0);
+    } while (scanner.hasMore);
     if (!isProved) await this.#prove();
     return rows;
   }
@@ -133,14 +137,14 @@ export class ReadSet {
   }
 
   /** Nodes of release 0.4 make no checks for a scan of the past. A run that only reads needs none. */
-  async #nextPage(reading: Reading, request: ScanRequest): Promise<ScanReply> {
+  async #nextPage(scanner: Scanner): Promise<ScanPage> {
     try {
-      return await reading.nextPage(this.plan, request);
+      return await scanner.next(this.plan);
     } catch (error) {
       if (!this.#pin || !(error instanceof MeridianError) || error.field !== 'with_checks') throw error;
       this.#lacksChecks = true;
-      request.withChecks = false;
-      return reading.nextPage(this.plan, request);
+      scanner.request.withChecks = false;
+      return scanner.next(this.plan);
     }
   }
 
@@ -191,17 +195,28 @@ export class ReadSet {
   }
 
   /** Makes sure that all results hold at one moment, after one could not be proved by its version. */
-  async #prove(): Promise<void> {
+  async #prove(lastGet?: RowName): Promise<void> {
     const count = this.rows.size + this.ranges.length;
     // Results that are unchanged after the snapshot was taken are also those of the snapshot.
     if (this.#checksSent > CHECKS_FREE + CHECKS_PER_READ * count) await this.#takeSnapshot();
-    if (count > 1) await this.#verify();
+    if (count > 1) await this.#verify(lastGet);
     this.#moment.confirm();
   }
 
-  async #verify(): Promise<void> {
+  /**
+   * Leaves out the last read if that was a single get, which often saves a partition. The other reads held before it. If
+   * they still hold, they held at its moment, too. That is not true of an absent row, which may have existed in between.
+   */
+  #rowsToVerify(lastGet: RowName | undefined): Read[] {
+    const all = [...this.rows.values()];
+    if (!lastGet || this.#pin || !this.#moment.trustsEpochs) return all;
+    const others = all.filter(({ id }) => id !== lastGet.id);
+    return others.every(({ row }) => row) && this.ranges.every(({ readAt }) => readAt) ? others : all;
+  }
+
+  async #verify(lastGet?: RowName): Promise<void> {
     // A row that was added and removed again is absent now, but the snapshot may have it. `readAt` excludes that.
-    const checks = [...this.rows.values()].map(({ keyspace, key, row, time }) => ({
+    const checks = this.#rowsToVerify(lastGet).map(({ keyspace, key, row, time }) => ({
       ...checkOf(keyspace, key, row?.version),
       readAt: this.#pin && !row ? time : 0n,
     }));
@@ -209,7 +224,8 @@ export class ReadSet {
     const count = checks.length + this.ranges.length;
     if (count === 0) return;
     this.#checksSent += count;
-    const { batch } = await this.calls.send(this.plan, { write: { atomic: true, transaction } });
+    const route = this.calls.routes?.choose(checks[0] ?? placeOf(this.ranges[0]!), 'leader');
+    const { batch } = await this.calls.send(this.plan, { write: { atomic: true, transaction } }, route);
     if (batch!.transaction!.applied) return;
     this.experience.lostChecks++;
     this.#lose();

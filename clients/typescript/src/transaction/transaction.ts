@@ -223,7 +223,7 @@ export class Transaction {
     return this.#enqueue(async () => {
       const written = new Set(writes.map(({ id }) => id));
       const stored = await this.#reads.scan(keyspace, request);
-      const kept = stored.filter(({ key }) => !written.has(nameOf(keyspace, key).id)).map((row) => new Row(row));
+      const kept = stored.filter(({ key }) => !written.has(nameOf(keyspace, key).id));
       const rows = sorted([...kept, ...writes.flatMap((write) => rowOfWrite(write) ?? [])]);
       return (reverse ? rows.reverse() : rows).slice(0, limit);
     });

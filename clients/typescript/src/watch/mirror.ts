@@ -4,8 +4,9 @@ import type { Trace } from '../hooks.js';
 import { log } from '../log.js';
 import { CALL, type CallOptions, FLAG, type Key, VERSION, check, checkValue, keyOf } from '../options.js';
 import { RANGE, type Range, scanOf, sorted } from '../ranges.js';
-import { ReadAhead } from '../read-ahead.js';
 import { Reading, Row } from '../reads.js';
+import { ReadAhead } from '../scan/read-ahead.js';
+import { Scanner } from '../scan/scanner.js';
 import { controllerOf, onAbort, sleep, within } from '../signals.js';
 import { Watch } from './watch.js';
 
@@ -123,14 +124,13 @@ export class Mirror implements Disposable {
     const plan = () => this.#calls.plan(this.#source, trace);
     const watch = await Watch.begin(this.#calls, this.#keyspace, { ...this.#source, ordered: true }, plan());
     const reading = new Reading(this.#calls, this.#keyspace, { at: watch.resolved });
-    const request = scanOf(this.#source);
-    const pages = new ReadAhead(this.#calls, reading, request);
+    const pages = new ReadAhead(new Scanner(reading, scanOf(this.#source)));
     const rows = new Map<string, Row>();
     try {
       do {
         const page = await pages.next(plan());
-        for (const row of page.rows) rows.set(row.key.toString('latin1'), new Row(row));
-      } while (request.pageToken.length > 0);
+        for (const row of page.rows) rows.set(row.key.toString('latin1'), row);
+      } while (pages.hasMore);
     } catch (error) {
       watch.close();
       throw error;

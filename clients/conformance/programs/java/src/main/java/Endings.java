@@ -73,6 +73,8 @@ final class Endings {
         stall.holdTimer();
         stall.hold(Threads.EVENTS);
         eventually(stall::holdsAllEvents);
+        // A lone caller sends its request by itself. The next one needs those threads.
+        rows.async().put("lone", "");
     }
 
     private static void aLatePutIsNotSent() throws Exception {

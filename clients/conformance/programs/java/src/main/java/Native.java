@@ -6,6 +6,7 @@ import io.meridian.client.Range;
 import io.meridian.client.Row;
 import io.meridian.client.Transaction;
 import io.meridian.client.Watch;
+import io.meridian.client.Write;
 import io.meridian.client.testing.TestCluster;
 import java.io.IOException;
 import java.lang.management.ManagementFactory;
@@ -68,8 +69,21 @@ public final class Native {
             aNameMayHaveAnUnderscore(cluster);
             aCodecNamesTheKey(rows);
             onlyScansSkipRows(cluster.client(), rows);
+            scannedRowsAreWhole(cluster.client(), rows);
             hooksThatThrowHarmNoCall(cluster);
             aSourceOfTokensIsCalledAgain(cluster);
+        }
+    }
+
+    private static void scannedRowsAreWhole(Meridian client, Keyspace<String> rows) {
+        var hour = Duration.ofHours(1);
+        try (var lease = client.lease(hour)) {
+            rows.write(Write.put("whole/a", "A").lease(lease));
+            rows.write(Write.put("whole/b", "B".repeat(40_000)).ttl(hour));
+            rows.put("whole/c", "");
+            var scanned = rows.scan(Range.prefix("whole/")).toList();
+            expect(3, scanned.size());
+            scanned.forEach(row -> expect(rows.get(row.key()).orElseThrow(), row));
         }
     }
 

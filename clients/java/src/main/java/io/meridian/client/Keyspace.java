@@ -113,7 +113,7 @@ public final class Keyspace<K> {
         var scan = new ReadAhead(rows, range, read);
         return StreamSupport.stream(Spliterators.spliteratorUnknownSize(scan, Spliterator.ORDERED), false)
                 .onClose(scan::close)
-                .map(rows::row);
+                .map(rows::withTypedKey);
     }
 
     /**

@@ -54,7 +54,7 @@ public final class Mirror<K> implements AutoCloseable {
         watch = new Watch<>(source, "", range, List.of(Watch.Option.ORDERED));
         Map<ByteString, Row<K>> read = new TreeMap<>(Range.ORDER);
         try (var scan = new ReadAhead(source, range, Read.at(watch.resolved))) {
-            scan.forEachRemaining(row -> read.put(row.getKey(), source.row(row)));
+            scan.forEachRemaining(row -> read.put(row.key(), source.withTypedKey(row)));
         } catch (RuntimeException failure) {
             watch.close();
             throw failure;

@@ -1,10 +1,11 @@
 package io.meridian.client;
 
+import com.google.protobuf.ByteString;
 import io.meridian.client.internal.PageStream;
 import io.meridian.client.internal.Plan;
 import io.meridian.v1.ScanReply;
-import io.meridian.v1.ScanRequest;
 import java.time.Duration;
+import java.util.Collections;
 import java.util.Iterator;
 import java.util.NoSuchElementException;
 import java.util.concurrent.CompletableFuture;
@@ -16,15 +17,13 @@ import java.util.concurrent.CompletableFuture;
  * <p>A stream has no retries and reports no errors. If it fails, the scan continues at its token with single pages, which
  * have both. Their number doubles with each short stream, so a slow reader wastes little.
  */
-final class ReadAhead implements Iterator<io.meridian.v1.Row>, AutoCloseable {
+final class ReadAhead implements Iterator<Row<ByteString>>, AutoCloseable {
     /** A stream with this many pages was worth the rows that are lost at its end. */
     private static final int STREAM_PAGES_MIN = 100;
 
     private final Rows<?> rows;
-    private final ScanRequest.Builder scan;
-    private final Read read;
-    /** Null before the first page. */
-    private Iterator<io.meridian.v1.Row> unread;
+    private final Scanner scanner;
+    private Iterator<Row<ByteString>> unread = Collections.emptyIterator();
     /** Null while pages come singly. */
     private volatile PageStream stream;
 
@@ -36,16 +35,15 @@ final class ReadAhead implements Iterator<io.meridian.v1.Row>, AutoCloseable {
 
     ReadAhead(Rows<?> rows, Range<?> range, Read read) {
         this.rows = rows;
-        this.scan = range.scan();
-        this.read = read;
+        scanner = new Scanner(rows, range.scan(), read);
     }
 
     @Override
     public boolean hasNext() {
-        while (unread == null || !unread.hasNext() && !scan.getPageToken().isEmpty()) {
-            ScanReply page = rows.await("scan", this::nextPage);
-            unread = page.getRowsList().iterator();
-            if (scan.getPageToken().isEmpty()) {
+        while (!unread.hasNext() && scanner.hasMore()) {
+            ScanPage page = rows.await("scan", this::nextPage);
+            unread = page.rows().iterator();
+            if (!scanner.hasMore()) {
                 close();
             }
         }
@@ -53,7 +51,7 @@ final class ReadAhead implements Iterator<io.meridian.v1.Row>, AutoCloseable {
     }
 
     @Override
-    public io.meridian.v1.Row next() {
+    public Row<ByteString> next() {
         if (!hasNext()) {
             throw new NoSuchElementException();
         }
@@ -68,12 +66,11 @@ final class ReadAhead implements Iterator<io.meridian.v1.Row>, AutoCloseable {
         }
     }
 
-    private CompletableFuture<ScanReply> nextPage(Plan plan) {
+    private CompletableFuture<ScanPage> nextPage(Plan plan) {
         if (rows.calls().isCancelled(plan)) {
             fallBack();
         } else if (stream == null && singles >= singlesNeeded) {
-            // In a stream, plain rows cost the node less.
-            stream = PageStream.of(rows.calls(), rows.complete(scan.setPacked(false), read));
+            stream = scanner.stream();
         }
         if (stream == null) {
             return nextSingle(plan);
@@ -89,9 +86,9 @@ final class ReadAhead implements Iterator<io.meridian.v1.Row>, AutoCloseable {
         });
     }
 
-    private ScanReply accept(ScanReply page) {
+    private ScanPage accept(ScanReply page) {
         try {
-            return rows.acceptPage(scan, read, page);
+            return scanner.accept(page, null);
         } catch (RuntimeException ofListener) {
             // The stream must not go on behind a page that was dropped.
             fallBack();
@@ -99,11 +96,11 @@ final class ReadAhead implements Iterator<io.meridian.v1.Row>, AutoCloseable {
         }
     }
 
-    private CompletableFuture<ScanReply> nextSingle(Plan plan) {
+    private CompletableFuture<ScanPage> nextSingle(Plan plan) {
         long limit = plan.left();
-        return rows.nextPage(plan, scan, read).thenApply(page -> {
+        return scanner.next(plan).thenApply(page -> {
             // Over a thin link, half of the time would be too short for a page.
-            if (plan.left() > limit - limit / 4) {
+            if (!scanner.scan.getPageToken().isEmpty() && plan.left() > limit - limit / 4) {
                 singles++;
             }
             return page;

@@ -1,12 +1,12 @@
 package io.meridian.client;
 
 import com.google.protobuf.ByteString;
-import com.google.protobuf.InvalidProtocolBufferException;
 import io.meridian.client.MeridianException.Outcome;
 import io.meridian.client.internal.Calls;
 import io.meridian.client.internal.Errors;
 import io.meridian.client.internal.Identity;
 import io.meridian.client.internal.Plan;
+import io.meridian.client.internal.routing.Table.Part;
 import io.meridian.v1.BatchGetRequest;
 import io.meridian.v1.BatchRequest;
 import io.meridian.v1.Consistency;
@@ -18,8 +18,6 @@ import io.meridian.v1.ReadInfo;
 import io.meridian.v1.ReadOptions;
 import io.meridian.v1.Reply;
 import io.meridian.v1.Request;
-import io.meridian.v1.ScanReply;
-import io.meridian.v1.ScanRequest;
 import io.meridian.v1.WriteReply;
 import io.meridian.v1.WriteSession;
 import java.time.Duration;
@@ -43,8 +41,6 @@ record Rows<K>(Calls calls, String name, Function<ByteString, K> keys, Session s
     private static final int PAGE_ROWS_MAX = 10_000;
     /** The feature level from which an increment can have a TTL. */
     private static final int LEVEL_OF_INCREMENT_TTL = 5;
-    /** The feature level from which a scan can have an offset or a delimiter. */
-    private static final int LEVEL_OF_OFFSETS = 6;
 
     Rows<K> with(Session other, Duration time) {
         return new Rows<>(calls, name, keys, other, time);
@@ -55,9 +51,16 @@ record Rows<K>(Calls calls, String name, Function<ByteString, K> keys, Session s
     }
 
     Row<K> row(io.meridian.v1.Row row) {
-        Optional<Instant> expires =
-                row.getExpires() == 0 ? Optional.empty() : Optional.of(Instant.ofEpochMilli(row.getExpires()));
-        return new Row<>(keys.apply(row.getKey()), row.getValue(), row.getVersion(), expires, row.getLease());
+        return new Row<>(
+                keys.apply(row.getKey()), row.getValue(), row.getVersion(), expiryOf(row.getExpires()), row.getLease());
+    }
+
+    Row<K> withTypedKey(Row<ByteString> row) {
+        return new Row<>(keys.apply(row.key()), row.value(), row.version(), row.expires(), row.lease());
+    }
+
+    static Optional<Instant> expiryOf(long millis) {
+        return millis == 0 ? Optional.empty() : Optional.of(Instant.ofEpochMilli(millis));
     }
 
     Optional<Row<K>> row(GetReply reply) {
@@ -72,7 +75,7 @@ record Rows<K>(Calls calls, String name, Function<ByteString, K> keys, Session s
         }
     }
 
-    private ReadOptions options(Read read) {
+    ReadOptions options(Read read) {
         Consistency level = read.options.getConsistency();
         if (session == null && level == Consistency.CONSISTENCY_SESSION) {
             throw new IllegalStateException("the level session needs Keyspace.in");
@@ -87,15 +90,24 @@ record Rows<K>(Calls calls, String name, Function<ByteString, K> keys, Session s
                 .build();
     }
 
-    private void observe(Read read, ReadInfo info) {
+    /** The oldest version of the map by which a read may name its partition. */
+    long mapVersion() {
+        return session == null ? 0 : session.mapVersion();
+    }
+
+    /** {@code named} is the partition that the request has named, or null. */
+    void observe(Read read, ReadInfo answered, Part named) {
+        boolean needsToken = session != null || read.report != Read.DEFAULT.report;
+        ReadInfo info = needsToken ? Session.completeToken(answered, named) : answered;
         Session.observe(calls, session, info.getSessionToken());
         read.report.accept(info);
     }
 
     CompletableFuture<GetReply> get(Plan plan, ByteString key, Read read) {
         var get = GetRequest.newBuilder().setKeyspace(name).setKey(key).setOptions(options(read));
-        return calls.read(plan, Request.newBuilder().setGet(get)).thenApply(reply -> {
-            observe(read, reply.getGet().getRead());
+        return calls.reader.get(plan, get.build(), mapVersion()).thenApply(answer -> {
+            Reply reply = answer.reply();
+            observe(read, reply.getGet().getRead(), answer.named());
             return reply.getGet();
         });
     }
@@ -118,13 +130,13 @@ record Rows<K>(Calls calls, String name, Function<ByteString, K> keys, Session s
                 .setOptions(options(read))
                 .setPartial(true);
         asked.forEach(index -> get.addKeys(all.get(index)));
-        return calls.read(plan, Request.newBuilder().setBatchGet(get)).thenCompose(reply -> {
+        return calls.reader.getMany(plan, get.build()).thenCompose(answer -> {
             for (int at = 0; at < asked.size(); at++) {
-                GetReply item = reply.getBatchGet().getItems(at);
+                GetReply item = answer.reply().getBatchGet().getItems(at);
                 replies[asked.get(at)] = item;
                 // An item without this did not fit into the answer.
                 if (item.hasRead()) {
-                    observe(read, item.getRead());
+                    observe(read, item.getRead(), null);
                 } else {
                     missing.add(asked.get(at));
                 }
@@ -138,59 +150,24 @@ record Rows<K>(Calls calls, String name, Function<ByteString, K> keys, Session s
                 .thenApply(replies -> replies.stream().map(this::row).toList());
     }
 
-    /** Reads a page, and moves the request on to the next one. */
-    CompletableFuture<ScanReply> nextPage(Plan plan, ScanRequest.Builder scan, Read read) {
-        // A node passes packed rows on as they are.
-        var request = Request.newBuilder().setScan(complete(scan.setPacked(true), read));
-        CompletableFuture<Reply> answer = Range.skipsRows(scan)
-                ? calls.requireLevelToRead(plan, LEVEL_OF_OFFSETS, "a scan with an offset or a delimiter")
-                        .thenCompose(none -> calls.read(plan, request))
-                : calls.read(plan, request);
-        return answer.thenApply(reply -> acceptPage(scan, read, unpack(reply.getScan())));
-    }
-
-    /** PackedRows has its rows in the same field as ScanReply. */
-    private static ScanReply unpack(ScanReply page) {
-        try {
-            return page.toBuilder()
-                    .clearPackedRows()
-                    .mergeFrom(page.getPackedRows())
-                    .build();
-        } catch (InvalidProtocolBufferException damaged) {
-            throw Errors.of("INTERNAL", "the answer of the node is damaged: " + damaged.getMessage());
-        }
-    }
-
-    /** Returns the request with the keyspace and the options of a read. */
-    ScanRequest complete(ScanRequest.Builder scan, Read read) {
-        return scan.setKeyspace(name).setOptions(options(read)).build();
-    }
-
-    ScanReply acceptPage(ScanRequest.Builder scan, Read read, ScanReply page) {
-        page.getReadsList().forEach(info -> observe(read, info));
-        scan.setPageToken(page.getNextPageToken());
-        return page;
-    }
-
     CompletableFuture<Page<K>> page(Plan plan, Range<K> range, int size, String cursor, Read read) {
         if (size < 1) {
             throw new IllegalArgumentException("a page has at least one row");
         }
-        return fill(
-                plan, range.scan().setPageToken(tokenOf(cursor == null ? "" : cursor)), size, read, new ArrayList<>());
+        var scan = range.scan().setPageToken(tokenOf(cursor == null ? "" : cursor));
+        return fill(plan, new Scanner(this, scan, read), size, new ArrayList<>());
     }
 
-    private CompletableFuture<Page<K>> fill(
-            Plan plan, ScanRequest.Builder scan, int size, Read read, List<Row<K>> rows) {
-        return nextPage(plan, scan.setPageRows(Math.min(size - rows.size(), PAGE_ROWS_MAX)), read)
-                .thenCompose(page -> {
-                    page.getRowsList().forEach(row -> rows.add(row(row)));
-                    if (rows.size() < size && !scan.getPageToken().isEmpty()) {
-                        return fill(plan, scan, size, read, rows);
-                    }
-                    return CompletableFuture.completedFuture(new Page<>(
-                            rows, HexFormat.of().formatHex(scan.getPageToken().toByteArray())));
-                });
+    private CompletableFuture<Page<K>> fill(Plan plan, Scanner scanner, int size, List<Row<K>> rows) {
+        scanner.scan.setPageRows(Math.min(size - rows.size(), PAGE_ROWS_MAX));
+        return scanner.next(plan).thenCompose(page -> {
+            page.rows().forEach(row -> rows.add(withTypedKey(row)));
+            if (rows.size() < size && scanner.hasMore()) {
+                return fill(plan, scanner, size, rows);
+            }
+            String cursor = HexFormat.of().formatHex(scanner.scan.getPageToken().toByteArray());
+            return CompletableFuture.completedFuture(new Page<>(rows, cursor));
+        });
     }
 
     CompletableFuture<Long> count(Plan plan, Range<K> range, Read read) {
@@ -198,8 +175,9 @@ record Rows<K>(Calls calls, String name, Function<ByteString, K> keys, Session s
                 .setKeyspace(name)
                 .setRange(range.keys())
                 .setOptions(options(read));
-        return calls.read(plan, Request.newBuilder().setCount(count)).thenApply(reply -> {
-            reply.getCount().getReadsList().forEach(info -> observe(read, info));
+        return calls.reader.count(plan, count.build(), mapVersion()).thenApply(answer -> {
+            Reply reply = answer.reply();
+            reply.getCount().getReadsList().forEach(info -> observe(read, info, answer.named()));
             return reply.getCount().getCount();
         });
     }
@@ -211,12 +189,16 @@ record Rows<K>(Calls calls, String name, Function<ByteString, K> keys, Session s
     }
 
     CompletableFuture<Written<K>> write(Plan plan, Write<K> write) {
-        return send(plan, List.of(write), number -> write.toRequest(name, number))
+        // A replica leaves the version of the map out of the token for a session.
+        return send(plan, List.of(write), session == null, number -> write.toRequest(name, number))
                 .thenApply(reply -> written(reply.getWrite()));
     }
 
     private CompletableFuture<Reply> send(
-            Plan plan, List<Write<K>> writes, Function<WriteSession, Request.Builder> request) {
+            Plan plan,
+            List<Write<K>> writes,
+            boolean mayNamePartition,
+            Function<WriteSession, Request.Builder> request) {
         long bytes = 0;
         boolean returnsRows = false;
         boolean needsLevel = false;
@@ -229,7 +211,7 @@ record Rows<K>(Calls calls, String name, Function<ByteString, K> keys, Session s
             returnsRows |= Write.returnsRow(write.item);
             needsLevel |= write.isIncrementWithTtl();
         }
-        var outgoing = new Calls.Outgoing(bytes, returnsRows, request);
+        var outgoing = new Calls.Outgoing(bytes, returnsRows, request, mayNamePartition);
         if (!needsLevel) {
             return calls.write(plan, outgoing);
         }
@@ -243,7 +225,7 @@ record Rows<K>(Calls calls, String name, Function<ByteString, K> keys, Session s
         }
         var batch = BatchRequest.newBuilder().setKeyspace(name).setAtomic(true);
         writes.forEach(write -> batch.addItems(write.item));
-        return send(plan, writes, number -> Request.newBuilder().setWrite(batch.setSession(number)))
+        return send(plan, writes, false, number -> Request.newBuilder().setWrite(batch.setSession(number)))
                 .thenApply(reply -> reply.getBatch().getItemsList().stream()
                         .map(item -> written(item.getWrite()))
                         .toList());

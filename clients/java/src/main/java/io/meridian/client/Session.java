@@ -3,6 +3,8 @@ package io.meridian.client;
 import com.google.protobuf.ByteString;
 import io.meridian.client.internal.Calls;
 import io.meridian.client.internal.Errors;
+import io.meridian.client.internal.routing.Table.Part;
+import io.meridian.v1.ReadInfo;
 import java.nio.ByteBuffer;
 import java.util.HexFormat;
 import java.util.Map;
@@ -15,6 +17,9 @@ import java.util.TreeMap;
 public final class Session {
     /** A token has a record for each partition: the format 1, and the partition, a log index and a version. */
     static final int RECORD_BYTES = 25;
+
+    /** The record of this partition has a version of the map as its log index. */
+    private static final long MAP_RECORD = 0;
 
     private record Seen(long index, long version) {}
 
@@ -51,6 +56,28 @@ public final class Session {
                     new Seen(records.getLong(), records.getLong()),
                     (a, b) -> new Seen(Math.max(a.index, b.index), Math.max(a.version, b.version)));
         }
+    }
+
+    /** The oldest version of the map by which a read may be routed. */
+    synchronized long mapVersion() {
+        Seen map = partitions.get(MAP_RECORD);
+        return map == null ? 0 : map.index;
+    }
+
+    /**
+     * Keeps later reads of a session from being routed by a map from before the partition's last split or merge. For a request
+     * that names no partition, the node does that.
+     */
+    static ReadInfo completeToken(ReadInfo info, Part named) {
+        if (named == null || named.partition.getEpoch().getBounds() <= 1) {
+            return info;
+        }
+        ByteBuffer map = ByteBuffer.allocate(RECORD_BYTES)
+                .put((byte) 1)
+                .putLong(MAP_RECORD)
+                .putLong(named.table.mapVersion);
+        ByteString token = info.getSessionToken().concat(ByteString.copyFrom(map.array()));
+        return info.toBuilder().setSessionToken(token).build();
     }
 
     /** Takes note of the token of an answer. The session may be null. */

@@ -21,8 +21,6 @@ import io.meridian.v1.Order;
 import io.meridian.v1.Reply;
 import io.meridian.v1.Request;
 import io.meridian.v1.RowCheck;
-import io.meridian.v1.ScanReply;
-import io.meridian.v1.ScanRequest;
 import io.meridian.v1.SnapshotRequest;
 import io.meridian.v1.TransactReply;
 import io.meridian.v1.TransactRequest;
@@ -210,7 +208,7 @@ public final class Transaction {
                 taken.add(at);
             }
         }
-        prove();
+        prove(keys.size() == 1 ? new Place(keyspace, keys.get(0)) : null);
     }
 
     /** Reads the rows of a range. The transaction also runs again if a row is added there. Its ranges can have 16,384 rows. */
@@ -224,28 +222,35 @@ public final class Transaction {
             // Each write can hide one row.
             scan.setLimit(Math.min(limit, Long.MAX_VALUE - own.size()) + own.size());
         }
-        var rows = new TreeMap<ByteString, io.meridian.v1.Row>(
+        var rows = new TreeMap<ByteString, Row<ByteString>>(
                 scan.getOrder() == Order.ORDER_DESCENDING ? Range.ORDER.reversed() : Range.ORDER);
+        Rows<ByteString> source = leaders(keyspace.name());
+        var scanner = new Scanner(source, scan, read);
         do {
-            ScanReply page = await(() -> nextPage(keyspace.name(), scan, read));
-            reads.addPage(page, pinned);
-            page.getRowsList().forEach(row -> rows.put(row.getKey(), row));
-        } while (!scan.getPageToken().isEmpty());
-        prove();
+            ScanPage page = await(() -> nextPage(scanner));
+            reads.addPage(page.reply(), pinned);
+            page.rows().forEach(row -> rows.put(row.key(), row));
+        } while (scanner.hasMore());
+        prove(null);
         own.forEach(write -> rows.compute(
-                write.getKey().key(), (key, row) -> rowOf(write.getValue()).orElse(null)));
-        return rows.values().stream().limit(limit).map(keyspace.rows::row).toList();
+                write.getKey().key(),
+                (key, row) -> rowOf(write.getValue()).map(source::row).orElse(null)));
+        return rows.values().stream()
+                .limit(limit)
+                .map(keyspace.rows::withTypedKey)
+                .toList();
     }
 
     /** A node of release 0.4 refuses to give checks for a scan of a snapshot. A run that only reads needs none. */
-    private CompletableFuture<ScanReply> nextPage(String keyspace, ScanRequest.Builder scan, Read read) {
-        return leaders(keyspace).nextPage(plan, scan, read).exceptionallyCompose(thrown -> {
+    private CompletableFuture<ScanPage> nextPage(Scanner scanner) {
+        return scanner.next(plan).exceptionallyCompose(thrown -> {
             MeridianException error = Errors.unwrap(thrown);
             if (pinned == 0 || !error.details().getField().equals("with_checks")) {
                 throw error;
             }
             lacksChecks = true;
-            return leaders(keyspace).nextPage(plan, scan.setWithChecks(false), read);
+            scanner.scan.setWithChecks(false);
+            return scanner.next(plan);
         });
     }
 
@@ -378,7 +383,7 @@ public final class Transaction {
             }
             reads.addRow(at, reply, 0);
         }
-        prove();
+        prove(null);
     }
 
     /** Returns how to read from a keyspace. A snapshot holds only for the keyspaces that it has named. */
@@ -389,8 +394,11 @@ public final class Transaction {
         return pinned == 0 ? Read.DEFAULT : Read.at(pinned);
     }
 
-    /** Makes sure that all reads hold at one moment, so that the function never sees two. */
-    private void prove() {
+    /**
+     * Makes sure that all reads hold at one moment, so that the function never sees two. {@code lastGet} is null unless the
+     * last read was a single get.
+     */
+    private void prove(Place lastGet) {
         if (reads.isProved()) {
             return;
         }
@@ -398,7 +406,7 @@ public final class Transaction {
             pin();
         }
         if (pinned == 0 && reads.size() > 1) {
-            verify();
+            verify(reads.mayLeaveOut(lastGet) ? lastGet : null);
         }
         reads.prove();
     }
@@ -415,7 +423,7 @@ public final class Transaction {
             // The cause may last, such as a missing permission. So the run goes on with checks, and tries get rarer.
             past.retryPinAt = Math.max(1, 2 * past.losses);
         } else if (reads.size() > 0) {
-            verify();
+            verify(null);
         }
     }
 
@@ -429,14 +437,14 @@ public final class Transaction {
     }
 
     /** Ends the run unless all its reads still hold. */
-    private void verify() {
+    private void verify(Place leftOut) {
         checksSent += reads.size();
         var batch = BatchRequest.newBuilder()
                 .setAtomic(true)
-                .setTransaction(reads.addChecks(TransactRequest.newBuilder(), pinned != 0));
+                .setTransaction(reads.addChecks(TransactRequest.newBuilder(), pinned != 0, leftOut));
         var request = Request.newBuilder().setWrite(batch);
         if (lacksChecks
-                || !await(() -> calls.read(plan, request))
+                || !await(() -> calls.verify(plan, request))
                         .getBatch()
                         .getTransaction()
                         .getApplied()) {
@@ -450,7 +458,7 @@ public final class Transaction {
     private Reply send(TransactRequest transaction) {
         var batch = BatchRequest.newBuilder().setAtomic(true).setTransaction(transaction);
         if (writes.isEmpty()) {
-            return await(() -> calls.read(plan, Request.newBuilder().setWrite(batch)));
+            return await(() -> calls.verify(plan, Request.newBuilder().setWrite(batch)));
         }
         batch.setKeyspace(writes.firstKey().keyspace());
         var outgoing = new Calls.Outgoing(
@@ -478,7 +486,7 @@ public final class Transaction {
         var transaction = TransactRequest.newBuilder().addAllChecks(required);
         writes.forEach((at, item) -> transaction.addWrites(
                 KeyedItem.newBuilder().setKeyspace(at.keyspace()).setItem(item)));
-        reads.addChecks(transaction, false);
+        reads.addChecks(transaction, false, null);
         TransactReply reply = send(transaction.build()).getBatch().getTransaction();
         if (reply.getChangedRowsList().stream().anyMatch(index -> index < required.size())) {
             throw Errors.with(

@@ -3,8 +3,14 @@ package io.meridian.client.internal;
 import io.meridian.client.MeridianException;
 import io.meridian.client.MeridianException.Outcome;
 import io.meridian.client.internal.routing.Pauses;
+import io.meridian.client.internal.routing.Table.Part;
 import io.meridian.client.internal.threads.Threads;
+import io.meridian.v1.Reply;
+import io.meridian.v1.Request;
+import io.meridian.v1.Route;
 import java.lang.System.Logger.Level;
+import java.time.Duration;
+import java.util.Set;
 import java.util.concurrent.CompletableFuture;
 import java.util.function.Function;
 
@@ -17,6 +23,70 @@ final class Call<T> extends CompletableFuture<T> {
     private final Pauses pauses = new Pauses();
     private MeridianException last;
     private Outcome outcome = Outcome.NOT_APPLIED;
+
+    /** The attempts of a request of the pipeline. The first may name its partition. Later ones leave that to the node. */
+    static final class Attempts {
+        /** After a replica has failed a weak read, its node chooses the replicas for this long. It knows which ones lag. */
+        private static final long SUSPECT_FOR = Duration.ofSeconds(5).toNanos();
+        /** A replica can answer so only because its node has another map than the client. */
+        private static final Set<String> KINDS_OF_OTHER_MAP =
+                Set.of("WRONG_PARTITION", "NOT_LEADER", "KEYSPACE_UNKNOWN");
+
+        private final Plan plan;
+        private final Leaders.Route route;
+        private Request request;
+
+        Attempts(Plan plan, Request request, Leaders.Route route, boolean namesPartition) {
+            this.plan = plan;
+            this.route = route;
+            this.request = request;
+            if (namesPartition) {
+                var partition =
+                        Route.newBuilder().setPartition(route.part().partition.getId());
+                this.request = request.toBuilder().setRoute(partition).build();
+            }
+        }
+
+        int bytes() {
+            return request.getSerializedSize();
+        }
+
+        /** The partition that the last attempt has named, or null. */
+        Part named() {
+            return request.hasRoute() ? route.part() : null;
+        }
+
+        CompletableFuture<Reply> next(Link link) {
+            return link.call(request, plan).handle((reply, thrown) -> {
+                if (thrown != null) {
+                    throw onError(link, Errors.unwrap(thrown));
+                }
+                return route.confirm(reply);
+            });
+        }
+
+        private MeridianException onError(Link link, MeridianException error) {
+            if (!request.hasRoute() || plan.isCancelled()) {
+                return error;
+            }
+            request = request.toBuilder().clearRoute().build();
+            // The partition may have been split or moved.
+            route.part().table.refresh();
+            if (route.replica() == Leaders.Replica.MEMBER && !link.isSuspect.getAndSet(true)) {
+                Threads.after(SUSPECT_FOR, () -> link.isSuspect.set(false));
+            }
+            if (error.kind().equals("SESSION_EXPIRED")) {
+                // A replica says "unknown" only because of earlier attempts, and this is the first.
+                return Errors.with(error, Outcome.NOT_APPLIED);
+            }
+            if (!KINDS_OF_OTHER_MAP.contains(error.kind())) {
+                return error;
+            }
+            return Errors.with(
+                    Errors.of("LEADER_UNKNOWN", error.details().getMessage()),
+                    error.outcome().orElse(null));
+        }
+    }
 
     Call(Calls calls, Plan plan, boolean isWrite, Function<Link, CompletableFuture<T>> attempt) {
         this.calls = calls;

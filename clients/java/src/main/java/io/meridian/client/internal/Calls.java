@@ -4,8 +4,6 @@ import io.grpc.MethodDescriptor;
 import io.meridian.client.MeridianException;
 import io.meridian.client.MeridianException.Outcome;
 import io.meridian.client.internal.threads.Threads;
-import io.meridian.v1.Consistency;
-import io.meridian.v1.ReadOptions;
 import io.meridian.v1.Reply;
 import io.meridian.v1.Request;
 import io.meridian.v1.WriteSession;
@@ -30,16 +28,23 @@ public final class Calls {
     private static final long CLOSE_MAX_MS = 500;
 
     /** A write that has no number yet, with its approximate size. */
-    public record Outgoing(long bytes, boolean returnsRows, Function<WriteSession, Request.Builder> request) {}
+    public record Outgoing(
+            long bytes,
+            boolean returnsRows,
+            Function<WriteSession, Request.Builder> request,
+            boolean mayNamePartition) {
+        public Outgoing(long bytes, boolean returnsRows, Function<WriteSession, Request.Builder> request) {
+            this(bytes, returnsRows, request, false);
+        }
+    }
 
     public final Nodes nodes;
+    public final Reader reader;
     public final Duration timeout;
     private final long pendingBytesMax;
     private final AtomicLong pendingBytes = new AtomicLong();
     /** Null if all requests go home. */
     private final Leaders leaders;
-    /** Null if all requests go home. */
-    private final Nearest nearest;
 
     private final Sessions plainSessions = new Sessions();
     /** A partition keeps 2 MiB of answers for a session. Previous rows must not push out the answers of other writes. */
@@ -53,17 +58,12 @@ public final class Calls {
         this.timeout = timeout;
         this.pendingBytesMax = pendingBytesMax;
         leaders = isOneConnection ? null : new Leaders(this);
-        nearest = isOneConnection ? null : new Nearest(nodes, leaders);
+        reader = new Reader(this, leaders);
     }
 
-    /** Completes when a node has answered. The search for the nearest node goes on in the background. */
+    /** Completes when a node has answered. */
     public CompletableFuture<?> connect(Plan plan) {
-        return retry(plan, link -> {
-            if (nearest != null) {
-                nearest.refresh();
-            }
-            return CompletableFuture.completedFuture(link);
-        });
+        return retry(plan, CompletableFuture::completedFuture);
     }
 
     /** Returns the future of some work in the background. It completes with the reason for its end, or with the client. */
@@ -88,7 +88,7 @@ public final class Calls {
     private void acknowledge() {
         CompletableFuture<?>[] sent = Stream.of(plainSessions, sessionsWithRows)
                 .flatMap(sessions -> sessions.takeAcknowledgements().stream())
-                .map(deletion -> send(new Plan(timeout), deletion, true, null))
+                .map(deletion -> send(new Plan(timeout), deletion, true, Leaders.Route.HOME))
                 .toArray(CompletableFuture<?>[]::new);
         CompletableFuture.allOf(sent)
                 .exceptionally(failure -> null)
@@ -142,61 +142,10 @@ public final class Calls {
         return retry(plan, link -> link.unary(method, request, plan));
     }
 
-    /** Sends a read over the pipeline. */
-    public CompletableFuture<Reply> read(Plan plan, Request.Builder builder) {
+    /** Sends a transaction without writes. */
+    public CompletableFuture<Reply> verify(Plan plan, Request.Builder builder) {
         Request request = builder.build();
-        return admit(request.getSerializedSize(), null, () -> sendRead(plan, request));
-    }
-
-    private CompletableFuture<Reply> sendRead(Plan plan, Request request) {
-        Way way = wayOf(request);
-        if (way.near == null) {
-            return send(plan, request, false, way.route);
-        }
-        return retry(plan, false, way.near, link -> link.call(request, plan));
-    }
-
-    /** A read goes to the near node, or else by its route, or else home. Both can be null. */
-    private record Way(Link near, Leaders.Route route) {}
-
-    private Way wayOf(Request read) {
-        ReadOptions options = optionsOf(read);
-        if (nearest == null || options == null || needsLeader(options)) {
-            return new Way(null, routeOf(read));
-        }
-        Leaders.Route route = isLinearizable(options) ? routeOf(read) : null;
-        Link near = route == null || route.link() == null ? nearest.link() : nearest.insteadOf(route.link());
-        return new Way(near, route);
-    }
-
-    /** The link that the first attempt of a read would use. Null if that is not up. */
-    Link linkFor(Request read) {
-        Way way = wayOf(read);
-        if (way.near != null) {
-            return way.near;
-        }
-        return way.route != null && way.route.link() != null ? way.route.link() : nodes.home();
-    }
-
-    /** Null for a request that reads no rows. */
-    private static ReadOptions optionsOf(Request request) {
-        return switch (request.getOpCase()) {
-            case GET -> request.getGet().getOptions();
-            case BATCH_GET -> request.getBatchGet().getOptions();
-            case SCAN -> request.getScan().getOptions();
-            case COUNT -> request.getCount().getOptions();
-            default -> null;
-        };
-    }
-
-    /** Only the leader has the lease, and the queues of rows. */
-    private static boolean needsLeader(ReadOptions options) {
-        boolean isQueued = options.getLockWaiter() != 0 || options.getReserveFor() != 0;
-        return options.getAt() == 0 && (isQueued || options.getConsistency() == Consistency.CONSISTENCY_LEASE);
-    }
-
-    private static boolean isLinearizable(ReadOptions options) {
-        return options.getAt() == 0 && options.getConsistencyValue() <= Consistency.CONSISTENCY_LINEARIZABLE_VALUE;
+        return admit(request.getSerializedSize(), null, () -> send(plan, request, false, routeOf(request)));
     }
 
     /** Makes a call unless too many bytes wait already. The outcome of that refusal is null for reads. */
@@ -211,30 +160,29 @@ public final class Calls {
     }
 
     private Leaders.Route routeOf(Request request) {
-        return leaders == null ? null : leaders.route(request);
+        return leaders == null ? Leaders.Route.HOME : leaders.route(request);
     }
 
-    /** Without a route, the request goes home. */
     private CompletableFuture<Reply> send(Plan plan, Request request, boolean isWrite, Leaders.Route route) {
-        var answer = retry(plan, isWrite, route == null ? null : route.link(), link -> link.call(request, plan));
-        return route == null ? answer : answer.thenApply(route::confirm);
+        return retry(plan, isWrite, route.link(), new Call.Attempts(plan, request, route, false)::next);
     }
 
     /** Sends a write under one sequence number, so that it is applied once. */
     public CompletableFuture<Reply> write(Plan plan, Outgoing write) {
         Sessions sessions = write.returnsRows ? sessionsWithRows : plainSessions;
-        return admit(write.bytes, Outcome.NOT_APPLIED, () -> write(plan, sessions, write.request, 1));
+        return admit(write.bytes, Outcome.NOT_APPLIED, () -> write(plan, sessions, write, 1));
     }
 
-    private CompletableFuture<Reply> write(
-            Plan plan, Sessions sessions, Function<WriteSession, Request.Builder> request, int count) {
+    private CompletableFuture<Reply> write(Plan plan, Sessions sessions, Outgoing write, int count) {
         Numbers session = sessions.current();
         WriteSession number = session == null ? null : session.next();
         if (number == null) {
-            return beforeWrite(plan, sessions::open).thenCompose(opened -> write(plan, sessions, request, count));
+            return beforeWrite(plan, sessions::open).thenCompose(opened -> write(plan, sessions, write, count));
         }
-        Request numbered = request.apply(number).build();
-        return send(plan, numbered, true, count == 1 ? routeOf(numbered) : null)
+        Request numbered = write.request.apply(number).build();
+        Leaders.Route route = count == 1 ? routeOf(numbered) : Leaders.Route.HOME;
+        var attempts = new Call.Attempts(plan, numbered, route, write.mayNamePartition && route.link() != null);
+        return retry(plan, true, route.link(), attempts::next)
                 .whenComplete((reply, thrown) -> {
                     session.finish(number, thrown != null && isRefusal(Errors.unwrap(thrown)));
                     if (reply != null) {
@@ -253,7 +201,7 @@ public final class Calls {
                             ? within(plan, nodes.search())
                             : CompletableFuture.completedFuture(null);
                     return moved.exceptionally(failure -> null)
-                            .thenCompose(link -> write(plan, sessions, request, count + 1));
+                            .thenCompose(link -> write(plan, sessions, write, count + 1));
                 });
     }
 

@@ -1,33 +1,29 @@
 package io.meridian.client.internal;
 
 import com.google.protobuf.ByteString;
-import io.meridian.client.internal.routing.Bounds;
+import io.meridian.client.internal.routing.Table;
+import io.meridian.client.internal.routing.Table.Part;
 import io.meridian.client.internal.threads.Threads;
 import io.meridian.v1.BatchItem;
 import io.meridian.v1.BatchRequest;
-import io.meridian.v1.CountRequest;
-import io.meridian.v1.KeyRange;
 import io.meridian.v1.KeyedItem;
 import io.meridian.v1.ListLeadersReply;
 import io.meridian.v1.ListLeadersRequest;
-import io.meridian.v1.Order;
+import io.meridian.v1.ListPartitionsReply;
+import io.meridian.v1.ListPartitionsRequest;
+import io.meridian.v1.RangeCheck;
 import io.meridian.v1.ReadInfo;
 import io.meridian.v1.Reply;
 import io.meridian.v1.Request;
 import io.meridian.v1.Role;
-import io.meridian.v1.ScanRequest;
+import io.meridian.v1.RowCheck;
 import io.meridian.v1.TopologyGrpc;
-import java.security.MessageDigest;
-import java.security.NoSuchAlgorithmException;
 import java.time.Duration;
 import java.util.Comparator;
 import java.util.List;
 import java.util.Map;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ConcurrentHashMap;
-import java.util.function.Predicate;
-import java.util.function.ToIntFunction;
-import java.util.stream.Stream;
 
 /**
  * Finds the link to the leader for the first attempt of a request, which saves the nodes the forwarding. This is only a
@@ -35,9 +31,7 @@ import java.util.stream.Stream;
  */
 final class Leaders {
     private static final int KEYSPACES_MAX = 1024;
-    private static final int LINKS_MAX = 64;
-    /** Instead of the index of a range: the first rows of a read may have several leaders. */
-    private static final int SEVERAL = -1;
+    static final int LINKS_MAX = 256;
     /** The pause after a fetch or a dial. It doubles after each failure. */
     private static final long PAUSE_FIRST = Duration.ofSeconds(1).toNanos();
 
@@ -51,29 +45,51 @@ final class Leaders {
     private static final Comparator<ByteString> ORDER = ByteString.unsignedLexicographicalComparator();
 
     private final Calls calls;
-    private final Map<String, Table> tables = new ConcurrentHashMap<>();
+    private final Map<String, Listing> listings = new ConcurrentHashMap<>();
     private final Map<String, Peer> peers = new ConcurrentHashMap<>();
 
-    /** The node that should lead a key. The link is null if there is none to that node yet. */
-    record Route(Table table, long node, Link link) {
-        /** Fetches the leaders again if another node has served the request. */
+    /** Which replica a node has. With UNKNOWN, it chooses one itself. */
+    enum Replica {
+        LEADER,
+        MEMBER,
+        UNKNOWN
+    }
+
+    /** The way of a first attempt. Without a link, it leads home. The partition is that of the first row, or null. */
+    record Route(Link link, Part part, Replica replica) {
+        static final Route HOME = new Route(null, null, Replica.UNKNOWN);
+
+        /** Fetches the table again if an answer shows that it has changed. */
         Reply confirm(Reply reply) {
-            if (isOutdatedBy(reply)) {
-                table.fetch();
+            if (part != null && !expects(reply)) {
+                part.table.refresh();
             }
             return reply;
         }
 
-        /** A former leader answers as a follower. */
-        private boolean isOutdatedBy(Reply reply) {
-            List<ReadInfo> reads = reply.hasScan()
-                    ? reply.getScan().getReadsList()
-                    : reply.getCount().getReadsList();
-            if (!reads.isEmpty()) {
-                return reads.stream().noneMatch(read -> read.getNode() == node && read.getRole() != Role.ROLE_FOLLOWER);
+        private boolean expects(Reply reply) {
+            return switch (reply.getResultCase()) {
+                case GET -> expects(reply.getGet().getRead());
+                case BATCH_GET -> expects(reply.getBatchGet().getItems(0).getRead());
+                case SCAN -> expectsAny(reply.getScan().getReadsList());
+                case COUNT -> expectsAny(reply.getCount().getReadsList());
+                default -> writtenBy(reply) == 0 || writtenBy(reply) == part.led.getNode();
+            };
+        }
+
+        private boolean expectsAny(List<ReadInfo> reads) {
+            return reads.isEmpty() || expects(reads.get(0)) || reads.stream().anyMatch(this::expects);
+        }
+
+        private boolean expects(ReadInfo read) {
+            if (replica == Replica.LEADER) {
+                // A former leader answers as a follower.
+                return read.getNode() == part.led.getNode() && read.getRole() != Role.ROLE_FOLLOWER;
+            } else if (read.getRole() == Role.ROLE_LEADER && read.getNode() != part.led.getNode()) {
+                return false;
             }
-            long served = servedBy(reply);
-            return served != 0 && served != node || reply.getGet().getRead().getRole() == Role.ROLE_FOLLOWER;
+            return read.getPartition() == part.partition.getId()
+                    && read.getEpoch().getMembers() <= part.partition.getEpoch().getMembers();
         }
     }
 
@@ -81,17 +97,33 @@ final class Leaders {
         this.calls = calls;
     }
 
-    /** Null for a request that has no single leader, or whose leader is not known. */
+    /** The way to the leader of the first row of a write or a verify. */
     Route route(Request request) {
-        if (request.hasScan()) {
-            ScanRequest scan = request.getScan();
-            return route(scan.getKeyspace(), leaders -> indexOf(leaders, scan));
-        } else if (request.hasCount()) {
-            CountRequest count = request.getCount();
-            return route(count.getKeyspace(), leaders -> lowestIndex(leaders, count.getRange()));
-        }
         Place place = placeOf(request);
-        return place == null ? null : route(place.keyspace, leaders -> indexOf(leaders, place.key));
+        Table table = place == null ? null : table(place.keyspace);
+        return table == null ? Route.HOME : routeTo(table.partOf(place.key));
+    }
+
+    /** The way to the leader of a partition, which may be null. */
+    Route routeTo(Part part) {
+        if (part == null) {
+            return Route.HOME;
+        }
+        Link link = part.leader == null ? null : linkTo(part.leader);
+        if (link == null && (part.leader == null || hasFailed(part.leader))) {
+            part.table.refresh();
+        }
+        return new Route(link, part, Replica.LEADER);
+    }
+
+    /** Null until the first fetch has ended. */
+    Table table(String keyspace) {
+        Listing listing = listingOf(keyspace);
+        Table table = listing.table;
+        if (table == null || table.isEmpty()) {
+            listing.fetch();
+        }
+        return table;
     }
 
     /** The row by which a request finds its partition. */
@@ -100,8 +132,6 @@ final class Leaders {
     /** Null for a request without such a row. */
     static Place placeOf(Request request) {
         return switch (request.getOpCase()) {
-            case GET ->
-                new Place(request.getGet().getKeyspace(), request.getGet().getKey());
             case PUT ->
                 new Place(request.getPut().getKeyspace(), request.getPut().getKey());
             case DELETE ->
@@ -115,15 +145,28 @@ final class Leaders {
         };
     }
 
-    /** Returns the link to a peer if it is up. Otherwise dials in the background. */
+    /** Returns the link to a node if it is up. Otherwise dials in the background. */
     Link linkTo(String address) {
-        Peer peer = peerOf(address);
-        return peer == null ? null : peer.use();
+        Link home = homeAt(address);
+        Peer peer = home == null ? peerOf(address) : null;
+        return peer == null ? home : peer.use();
     }
 
-    /** The addresses of the peers. */
-    Stream<String> addresses() {
-        return peers.keySet().stream();
+    /** Returns the link to a node if it is up, and dials nothing. */
+    Link openLink(String address) {
+        Peer peer = peers.get(address);
+        Link link = peer == null ? null : peer.link;
+        return link != null && link.isUsable() ? link : homeAt(address);
+    }
+
+    private Link homeAt(String address) {
+        Link home = calls.nodes.home();
+        return home != null && (address.equals(home.address) || address.equals(home.target)) ? home : null;
+    }
+
+    private boolean hasFailed(String address) {
+        Peer peer = peers.get(address);
+        return peer != null && peer.hasFailed;
     }
 
     private static Place placeOf(BatchRequest batch) {
@@ -131,6 +174,13 @@ final class Leaders {
             // The writes of a transaction are sorted.
             KeyedItem lowest = batch.getTransaction().getWrites(0);
             return new Place(lowest.getKeyspace(), keyOf(lowest.getItem()));
+        } else if (batch.getTransaction().getChecksCount() > 0) {
+            RowCheck first = batch.getTransaction().getChecks(0);
+            return new Place(first.getKeyspace(), first.getKey());
+        } else if (batch.getTransaction().getRangesCount() > 0) {
+            RangeCheck first = batch.getTransaction().getRanges(0);
+            return new Place(
+                    first.getKeyspace(), first.getPart().getRange().getLower().getKey());
         }
         return batch.getItemsList().stream()
                 .map(Leaders::keyOf)
@@ -148,10 +198,8 @@ final class Leaders {
     }
 
     /** 0 if the answer names no node. */
-    private static long servedBy(Reply reply) {
-        if (reply.hasGet()) {
-            return reply.getGet().getRead().getNode();
-        } else if (reply.hasWrite()) {
+    private static long writtenBy(Reply reply) {
+        if (reply.hasWrite()) {
             return reply.getWrite().getInfo().getNode();
         } else if (reply.getBatch().getItemsCount() > 0) {
             return reply.getBatch().getItems(0).getWrite().getInfo().getNode();
@@ -159,86 +207,15 @@ final class Leaders {
         return reply.getBatch().getTransaction().getInfo().getNode();
     }
 
-    private Route route(String keyspace, ToIntFunction<ListLeadersReply> chooseRange) {
-        Table table = tableOf(keyspace);
-        ListLeadersReply leaders = table.leaders;
-        int index = leaders.getRangesCount() > 1 ? chooseRange.applyAsInt(leaders) : 0;
-        if (index == SEVERAL) {
-            return null;
+    private Listing listingOf(String keyspace) {
+        Listing listing = listings.get(keyspace);
+        if (listing != null) {
+            return listing;
         }
-        long node = leaders.getRangesCount() == 0 ? 0 : leaders.getRanges(index).getNode();
-        String address = leaders.getAddressesOrDefault(node, null);
-        if (address == null) {
-            table.fetch();
-            return null;
+        if (listings.size() >= KEYSPACES_MAX) {
+            listings.keySet().stream().findAny().ifPresent(listings::remove);
         }
-        Link home = calls.nodes.home();
-        if (home != null && (address.equals(home.address) || address.equals(home.target))) {
-            return new Route(table, node, home);
-        }
-        Peer peer = peerOf(address);
-        Link link = peer == null ? null : peer.use();
-        if (link == null && peer != null && peer.hasFailed) {
-            table.fetch();
-        }
-        return new Route(table, node, link);
-    }
-
-    private static int indexOf(ListLeadersReply leaders, ByteString key) {
-        ByteString position = leaders.getHashed() ? hash(key) : key;
-        return lastIndex(leaders, start -> ORDER.compare(start, position) <= 0);
-    }
-
-    /** The index for the first rows of a scan, or {@link #SEVERAL}. */
-    private static int indexOf(ListLeadersReply leaders, ScanRequest scan) {
-        int lowest = lowestIndex(leaders, scan.getRange());
-        if (lowest == SEVERAL) {
-            return SEVERAL;
-        }
-        int highest = lastIndex(leaders, start -> !Bounds.isBeyond(start, scan.getRange()));
-        // Only nodes know where a page token continues.
-        if (lowest != highest && !scan.getPageToken().isEmpty()) {
-            return SEVERAL;
-        }
-        return scan.getOrder() == Order.ORDER_DESCENDING ? highest : lowest;
-    }
-
-    private static int lowestIndex(ListLeadersReply leaders, KeyRange keys) {
-        return leaders.getHashed() ? SEVERAL : indexOf(leaders, keys.getLower().getKey());
-    }
-
-    /** The index of the last range whose start is low enough, or 0. */
-    private static int lastIndex(ListLeadersReply leaders, Predicate<ByteString> isLowEnough) {
-        int low = 0;
-        int high = leaders.getRangesCount() - 1;
-        while (low < high) {
-            int middle = (low + high + 1) >>> 1;
-            if (isLowEnough.test(leaders.getRanges(middle).getStart())) {
-                low = middle;
-            } else {
-                high = middle - 1;
-            }
-        }
-        return low;
-    }
-
-    private static ByteString hash(ByteString key) {
-        try {
-            return ByteString.copyFrom(MessageDigest.getInstance("SHA-256").digest(key.toByteArray()), 0, Long.BYTES);
-        } catch (NoSuchAlgorithmException impossible) {
-            throw new IllegalStateException("every JVM has SHA-256", impossible);
-        }
-    }
-
-    private Table tableOf(String keyspace) {
-        Table table = tables.get(keyspace);
-        if (table != null) {
-            return table;
-        }
-        if (tables.size() >= KEYSPACES_MAX) {
-            tables.keySet().stream().findAny().ifPresent(tables::remove);
-        }
-        return tables.computeIfAbsent(keyspace, Table::new);
+        return listings.computeIfAbsent(keyspace, Listing::new);
     }
 
     /** Null if the client has as many links as it may. */
@@ -280,22 +257,40 @@ final class Leaders {
         }
     }
 
-    /** The leaders of one keyspace. */
-    final class Table {
-        private final ListLeadersRequest request;
+    /** Fetches the table of one keyspace. */
+    private final class Listing {
+        private final String keyspace;
         private final Pace pace = new Pace();
-        private volatile ListLeadersReply leaders = ListLeadersReply.getDefaultInstance();
+        private volatile Table table;
 
-        Table(String keyspace) {
-            request = ListLeadersRequest.newBuilder().setKeyspace(keyspace).build();
+        Listing(String keyspace) {
+            // For ListPartitions, no name would mean all keyspaces.
+            this.keyspace = keyspace.isEmpty() ? "default" : keyspace;
         }
 
         void fetch() {
-            if (pace.tryBegin()) {
-                calls.unary(new Plan(FETCH_MAX), TopologyGrpc.getListLeadersMethod(), request)
-                        .thenAccept(reply -> leaders = reply)
-                        .whenComplete((none, thrown) -> pace.end(thrown == null));
+            if (!pace.tryBegin()) {
+                return;
             }
+            var plan = new Plan(FETCH_MAX);
+            var ofLeaders =
+                    ListLeadersRequest.newBuilder().setKeyspace(keyspace).build();
+            var ofPartitions =
+                    ListPartitionsRequest.newBuilder().setKeyspace(keyspace).build();
+            calls.unary(plan, TopologyGrpc.getListLeadersMethod(), ofLeaders)
+                    .thenCompose(leaders -> calls.unary(plan, TopologyGrpc.getListPartitionsMethod(), ofPartitions)
+                            .thenApply(partitions -> new Table(leaders, partitions, this::fetch)))
+                    .whenComplete(this::keep);
+        }
+
+        private void keep(Table fetched, Throwable thrown) {
+            if (thrown == null) {
+                table = fetched;
+            } else if (!Errors.isBrief(Errors.unwrap(thrown))) {
+                table = new Table(
+                        ListLeadersReply.getDefaultInstance(), ListPartitionsReply.getDefaultInstance(), this::fetch);
+            }
+            pace.end(thrown == null);
         }
     }
 

@@ -59,6 +59,8 @@ public final class Link {
 
     final Health health = new Health();
     final AtomicInteger streams = new AtomicInteger();
+    /** Whether a replica of the node has lately failed a weak read. */
+    final AtomicBoolean isSuspect = new AtomicBoolean();
     /** Completes with the reason when the link has ended. */
     final CompletableFuture<MeridianException> end = new CompletableFuture<>();
     /** The latest answer to a ping. */
@@ -145,7 +147,7 @@ public final class Link {
         }
         channel = ClientInterceptors.intercept(
                 connection, nodes.identity, MetadataUtils.newAttachHeadersInterceptor(headers));
-        pipeline = new Pipeline(this, nodes.seen);
+        pipeline = new Pipeline(this, nodes.seen, nodes.turns);
     }
 
     static Metadata.Key<String> header(String name) {

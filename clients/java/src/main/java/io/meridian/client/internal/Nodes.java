@@ -1,6 +1,7 @@
 package io.meridian.client.internal;
 
 import io.meridian.client.MeridianException;
+import io.meridian.client.internal.routing.Turns;
 import io.meridian.client.internal.security.Security;
 import io.meridian.client.internal.security.Tokens;
 import io.meridian.client.internal.threads.Threads;
@@ -31,6 +32,8 @@ public final class Nodes {
     public final Hooks hooks;
     /** The highest version in any answer. Later writes get higher ones. */
     final AtomicLong seen = new AtomicLong();
+
+    final Turns turns = new Turns();
 
     private final List<String> seeds;
     private final Tokens tokens;

@@ -1,12 +1,12 @@
 package io.meridian.client.internal;
 
+import com.google.protobuf.ByteString;
 import io.grpc.CallOptions;
 import io.grpc.ClientCall;
 import io.grpc.Metadata;
 import io.grpc.Status;
 import io.meridian.client.internal.threads.Threads;
 import io.meridian.v1.KvGrpc;
-import io.meridian.v1.Request;
 import io.meridian.v1.ScanReply;
 import io.meridian.v1.ScanRequest;
 import java.time.Duration;
@@ -35,8 +35,9 @@ public final class PageStream extends ClientCall.Listener<ScanReply> {
     }
 
     /** Null if no link is up. */
-    public static PageStream of(Calls calls, ScanRequest request) {
-        Link link = calls.linkFor(Request.newBuilder().setScan(request).build());
+    public static PageStream of(Calls calls, ScanRequest request, ByteString lastKey) {
+        Link routed = calls.reader.routeOf(request, lastKey).link();
+        Link link = routed != null ? routed : calls.nodes.home();
         return link == null ? null : new PageStream(calls, link, request);
     }
 

@@ -6,6 +6,7 @@ import io.grpc.Metadata;
 import io.grpc.Status;
 import io.meridian.client.MeridianException;
 import io.meridian.client.MeridianException.Outcome;
+import io.meridian.client.internal.routing.Turns;
 import io.meridian.client.internal.threads.Threads;
 import io.meridian.v1.KvGrpc;
 import io.meridian.v1.PipelineReply;
@@ -13,6 +14,7 @@ import io.meridian.v1.PipelineRequest;
 import io.meridian.v1.Reply;
 import io.meridian.v1.Request;
 import io.meridian.v1.RequestTrace;
+import java.time.Duration;
 import java.util.ArrayList;
 import java.util.Arrays;
 import java.util.Collections;
@@ -31,6 +33,10 @@ final class Pipeline {
     private static final int MESSAGE_BYTES = 256 << 10;
     /** Room in a message for the fields around a request. */
     private static final int ENVELOPE_BYTES = 64;
+    /** An attempt that names its partition gets a quarter of the time, within these limits. */
+    private static final long ROUTED_MIN = Duration.ofMillis(500).toNanos();
+
+    private static final long ROUTED_MAX = Duration.ofMillis(2500).toNanos();
 
     private static final Metadata.Key<String> HEARTBEATS = Link.header("meridian-heartbeats");
 
@@ -54,20 +60,34 @@ final class Pipeline {
             RequestTrace trace = plan.trace();
             bytes = request.getSerializedSize() + ENVELOPE_BYTES + (trace == null ? 0 : trace.getSerializedSize());
         }
+
+        int limitMillis() {
+            // The node gives up a little earlier than the client, so that its error arrives.
+            long limit = Math.min(left / 10 * 9, Link.ATTEMPT_MAX);
+            if (request.hasRoute()) {
+                // The node asks no other replica, so time must be left for an attempt without the route.
+                limit = Math.min(Math.min(limit, ROUTED_MAX), Math.max(limit / 4, ROUTED_MIN));
+            }
+            return (int) Math.max(1, limit / 1_000_000);
+        }
     }
 
     private final Link link;
     private final AtomicLong seen;
+    private final Turns turns;
     private final Map<Long, Attempt> pending = new HashMap<>();
     private final Set<Attempt> unsent = new LinkedHashSet<>();
     private ClientCall<PipelineRequest, PipelineReply> stream;
     private long lastId;
     private boolean isFlushing;
+    /** Whether the last request was answered in a message of its own, and no other one waits. */
+    private boolean hasLoneCaller;
 
     /** {@code seen} has the highest version in any answer. */
-    Pipeline(Link link, AtomicLong seen) {
+    Pipeline(Link link, AtomicLong seen, Turns turns) {
         this.link = link;
         this.seen = seen;
+        this.turns = turns;
     }
 
     /** Makes one attempt. An error has the outcome that a write would have. */
@@ -80,6 +100,7 @@ final class Pipeline {
             return CompletableFuture.failedFuture(
                     Errors.with(Errors.of("BATCH_TOO_LARGE", message), Outcome.NOT_APPLIED));
         }
+        boolean sendsItself;
         synchronized (this) {
             if (link.end.isDone()) {
                 return CompletableFuture.failedFuture(Errors.with(link.end.join(), Outcome.NOT_APPLIED));
@@ -87,7 +108,14 @@ final class Pipeline {
             attempt.id = ++lastId;
             pending.put(attempt.id, attempt);
             unsent.add(attempt);
+            // A lone caller saves the change to another thread.
+            sendsItself = hasLoneCaller && !isFlushing;
+            hasLoneCaller = false;
+            isFlushing |= sendsItself;
             flushLater();
+        }
+        if (sendsItself) {
+            flushOnce();
         }
         return attempt;
     }
@@ -112,20 +140,35 @@ final class Pipeline {
             stream.request(Integer.MAX_VALUE);
         }
         for (List<Attempt> attempts = take(); !attempts.isEmpty(); attempts = take()) {
-            var message = PipelineRequest.newBuilder().setSeen(seen.get());
-            for (Attempt attempt : attempts) {
-                // The node gives up a little earlier than the client, so that its error arrives.
-                long limit = Math.min(attempt.left / 10 * 9, Link.ATTEMPT_MAX);
-                int millis = (int) Math.max(1, limit / 1_000_000);
-                message.addRequests(
-                        attempt.request.toBuilder().setId(attempt.id).setDeadlineMs(millis));
-                if (attempt.plan.trace() != null) {
-                    message.addTraces(attempt.plan.trace().toBuilder().setId(attempt.id));
-                }
-            }
-            link.noteSend();
-            stream.sendMessage(message.build());
+            send(attempts);
         }
+    }
+
+    /** Sends one message, and leaves any others to {@link #flush}. */
+    private void flushOnce() {
+        List<Attempt> attempts = take();
+        if (attempts.isEmpty()) {
+            return;
+        }
+        send(attempts);
+        synchronized (this) {
+            isFlushing = false;
+            if (!unsent.isEmpty()) {
+                flushLater();
+            }
+        }
+    }
+
+    private void send(List<Attempt> attempts) {
+        var message = PipelineRequest.newBuilder().setSeen(seen.get());
+        for (Attempt attempt : attempts) {
+            message.addRequests(attempt.request.toBuilder().setId(attempt.id).setDeadlineMs(attempt.limitMillis()));
+            if (attempt.plan.trace() != null) {
+                message.addTraces(attempt.plan.trace().toBuilder().setId(attempt.id));
+            }
+        }
+        link.noteSend();
+        stream.sendMessage(message.build());
     }
 
     /**
@@ -151,6 +194,9 @@ final class Pipeline {
             attempts.add(attempt);
         }
         isFlushing = !attempts.isEmpty();
+        if (isFlushing) {
+            turns.noteMessage(pending.size() == 1);
+        }
         return attempts;
     }
 
@@ -168,6 +214,7 @@ final class Pipeline {
             synchronized (Pipeline.this) {
                 Arrays.setAll(
                         answered, at -> pending.remove(message.getReplies(at).getId()));
+                hasLoneCaller = answered.length == 1 && pending.isEmpty();
             }
             for (int at = 0; at < answered.length; at++) {
                 Reply reply = message.getReplies(at);

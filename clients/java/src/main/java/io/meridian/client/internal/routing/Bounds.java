@@ -56,6 +56,22 @@ public final class Bounds {
         return isInverted(part) ? emptyAt(prefix) : part;
     }
 
+    /** The keys of a range above the part that one partition has answered. Null if there are none. */
+    public static KeyRange restAbove(KeyRange covered, KeyRange range) {
+        ByteString end = covered.getUpper().getKey();
+        return covered.hasUpper() && !isBeyond(end, range) ? above(range, end, true) : null;
+    }
+
+    /** The same for a reverse scan. */
+    public static KeyRange restBelow(KeyRange covered, KeyRange range) {
+        ByteString first = range.getLower().getKey();
+        if (isBefore(first, range)) {
+            first = first.concat(ByteString.copyFrom(new byte[1]));
+        }
+        ByteString start = covered.getLower().getKey();
+        return ORDER.compare(start, first) > 0 ? below(range, start, false) : null;
+    }
+
     private static KeyRange emptyAt(ByteString key) {
         return KeyRange.newBuilder()
                 .setLower(bound(key, true))

@@ -115,9 +115,29 @@ public final class Reads {
         throw Errors.of("INTERNAL", "the answer does not name the time of its partition");
     }
 
-    /** Adds a check for each read. With {@code sinceRead}, an absent row must also have been absent all the time. */
-    public TransactRequest.Builder addChecks(TransactRequest.Builder request, boolean sinceRead) {
+    /**
+     * Whether a verify can leave out the last read, if that was a single get and not null. That often saves a partition. The
+     * other reads held before it. If they still hold, they held at its moment, too. That is not true of an absent row, which
+     * may have existed in between.
+     */
+    public boolean mayLeaveOut(Place lastGet) {
+        return lastGet != null
+                && trustsEpochs
+                && rows.entrySet().stream()
+                        .allMatch(read ->
+                                read.getValue().hasRow() || read.getKey().equals(lastGet))
+                && ranges.stream().allMatch(range -> range.getReadAt() != 0);
+    }
+
+    /**
+     * Adds a check for each read but {@code leftOut}, which may be null. With {@code sinceRead}, an absent row must also have
+     * been absent all the time.
+     */
+    public TransactRequest.Builder addChecks(TransactRequest.Builder request, boolean sinceRead, Place leftOut) {
         rows.forEach((at, reply) -> {
+            if (at.equals(leftOut)) {
+                return;
+            }
             RowCheck.Builder check = check(at, reply.getRow().getVersion());
             if (sinceRead && !reply.hasRow()) {
                 ReadInfo info = reply.getRead();

@@ -1,10 +1,10 @@
-import { type Calls, type Plan, timeLeft } from './calls.js';
-import { SCAN_STREAM } from './connection/methods.js';
-import { ReplyStream } from './connection/stream.js';
-import { Failure } from './errors.js';
-import type { ScanReply, ScanRequest } from './generated/meridian/v1/kv.js';
-import type { Reading } from './reads.js';
-import { within } from './signals.js';
+import { type Plan, timeLeft } from '../calls.js';
+import { SCAN_STREAM } from '../connection/methods.js';
+import { ReplyStream } from '../connection/stream.js';
+import { Failure } from '../errors.js';
+import type { ScanReply, ScanRequest } from '../generated/meridian/v1/kv.js';
+import { within } from '../signals.js';
+import type { ScanPage, Scanner } from './scanner.js';
 
 /** A stream ends when no page was taken for this long, because it holds memory of its node. */
 const STREAM_IDLE_MS = 5000;
@@ -26,24 +26,24 @@ export class ReadAhead {
   #singles = 0;
   #singlesNeeded = 1;
 
-  constructor(
-    private readonly calls: Calls,
-    private readonly reading: Reading,
-    private readonly request: ScanRequest,
-  ) {}
+  constructor(private readonly scanner: Scanner) {}
+
+  get hasMore(): boolean {
+    return this.scanner.hasMore;
+  }
 
   /** Reads a page, and moves the request on to the next one. */
-  async next(plan: Plan): Promise<ScanReply> {
+  async next(plan: Plan): Promise<ScanPage> {
     const limitMs = timeLeft(plan);
     if (this.#singles >= this.#singlesNeeded) {
       // The other half of the time is for a single page.
       const page = await this.#nextStreamed(plan, limitMs / 2);
-      if (page) return this.reading.acceptPage(this.request, page);
+      if (page) return this.scanner.accept(page);
       this.#fallBack();
     }
-    const page = await this.reading.nextPage(plan, this.request);
+    const page = await this.scanner.next(plan);
     // Over a thin link, half of the time would be too short for a page.
-    if (timeLeft(plan) > 0.75 * limitMs) this.#singles++;
+    if (this.scanner.request.pageToken.length > 0 && timeLeft(plan) > 0.75 * limitMs) this.#singles++;
     return page;
   }
 
@@ -55,9 +55,9 @@ export class ReadAhead {
 
   async #nextStreamed({ signal, trace }: Plan, limitMs: number): Promise<ScanReply | undefined> {
     clearTimeout(this.#idleTimer);
-    const link = this.#stream?.link ?? this.calls.linkFor(this.reading.destinationOfPage(this.request));
+    const link = this.#stream?.link ?? this.scanner.route()?.link ?? this.scanner.reading.calls.home.link;
     if (!link) return undefined;
-    this.#stream ??= new ReplyStream(link, SCAN_STREAM, this.reading.complete(this.request), signal, trace);
+    this.#stream ??= new ReplyStream(link, SCAN_STREAM, this.scanner.request, signal, trace);
     if (trace) {
       trace.attempts++;
       trace.address = link.address;

@@ -1,0 +1,112 @@
+package io.meridian.client;
+
+import com.google.protobuf.ByteString;
+import io.meridian.client.internal.PageStream;
+import io.meridian.client.internal.Plan;
+import io.meridian.client.internal.Reader;
+import io.meridian.client.internal.routing.Bounds;
+import io.meridian.client.internal.routing.Table.Part;
+import io.meridian.v1.KeyRange;
+import io.meridian.v1.Order;
+import io.meridian.v1.ScanReply;
+import io.meridian.v1.ScanRequest;
+import java.util.concurrent.CompletableFuture;
+
+/**
+ * Reads the pages of one scan, one at a time.
+ *
+ * <p>A short scan names the partition of its first row, as a get does. Such an answer has no page token. If it is incomplete,
+ * the scanner narrows the request to the rest of the range, and sends it to the node that has those rows.
+ */
+final class Scanner {
+    /** The feature level from which a scan can have an offset or a delimiter. */
+    private static final int LEVEL_OF_OFFSETS = 6;
+    /** The highest limit of a scan that names its partition: one page. */
+    private static final int SHORT_SCAN_ROWS = 1000;
+    /** A scan asks this many partitions by itself. A node reads the rest, because it can do so in parallel. */
+    private static final int ROUTED_PAGES_MAX = 3;
+
+    final ScanRequest.Builder scan;
+    private final Rows<?> rows;
+    private final Read read;
+    private boolean hasMore = true;
+    private int routedPages;
+    /** The key of the last row before the page token, or null. */
+    private ByteString lastKey;
+
+    Scanner(Rows<?> rows, ScanRequest.Builder scan, Read read) {
+        this.rows = rows;
+        this.scan = scan.setKeyspace(rows.name()).setPacked(true);
+        this.read = read;
+    }
+
+    boolean hasMore() {
+        return hasMore;
+    }
+
+    /** Reads a page, and moves the request on to the next one. */
+    CompletableFuture<ScanPage> next(Plan plan) {
+        ScanRequest request = request();
+        if (!Range.skipsRows(scan)) {
+            return send(plan, request);
+        }
+        return rows.calls()
+                .requireLevelToRead(plan, LEVEL_OF_OFFSETS, "a scan with an offset or a delimiter")
+                .thenCompose(none -> send(plan, request));
+    }
+
+    /** A stream of the remaining pages, each for {@link #accept}. Null if no link is up. */
+    PageStream stream() {
+        return PageStream.of(rows.calls(), request(), lastKey);
+    }
+
+    /** {@code named} is the partition that the request has named, or null. */
+    ScanPage accept(ScanReply reply, Part named) {
+        ScanPage page = ScanPage.of(reply);
+        reply.getReadsList().forEach(info -> rows.observe(read, info, named));
+        scan.setPageToken(reply.getNextPageToken());
+        hasMore = !scan.getPageToken().isEmpty();
+        if (hasMore && !page.rows().isEmpty()) {
+            lastKey = page.rows().get(page.rows().size() - 1).key();
+        }
+        return page;
+    }
+
+    private ScanRequest request() {
+        return scan.setOptions(rows.options(read)).build();
+    }
+
+    private CompletableFuture<ScanPage> send(Plan plan, ScanRequest request) {
+        long mapVersion = isShort() ? rows.mapVersion() : Reader.UNROUTED;
+        return rows.calls().reader.scan(plan, request, lastKey, mapVersion).thenApply(answer -> {
+            ScanPage page = accept(answer.reply().getScan(), answer.named());
+            if (answer.named() != null && page.rows().size() < scan.getLimit()) {
+                narrow(page);
+            }
+            return page;
+        });
+    }
+
+    private boolean isShort() {
+        boolean isPlain = scan.getPageRows() == 0
+                && scan.getPageToken().isEmpty()
+                && scan.getDelimiter().isEmpty()
+                && !scan.getWithChecks();
+        return isPlain && scan.hasLimit() && scan.getLimit() <= SHORT_SCAN_ROWS && routedPages < ROUTED_PAGES_MAX;
+    }
+
+    /** Takes the answered part out of the request. The replica has checked that it owns the near end of the range. */
+    private void narrow(ScanPage page) {
+        KeyRange covered = page.reply().getCovered().getRange();
+        KeyRange rest = scan.getOrder() == Order.ORDER_DESCENDING
+                ? Bounds.restBelow(covered, scan.getRange())
+                : Bounds.restAbove(covered, scan.getRange());
+        if (rest != null) {
+            hasMore = true;
+            routedPages++;
+            scan.setRange(rest);
+            scan.setLimit(scan.getLimit() - page.rows().size());
+            scan.setOffset(scan.getOffset() - page.reply().getSkipped());
+        }
+    }
+}

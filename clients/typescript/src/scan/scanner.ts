@@ -1,0 +1,90 @@
+import type { Plan } from '../calls.js';
+import type { Route } from '../connection/routes.js';
+import { Order, type ScanReply, type ScanRequest } from '../generated/meridian/v1/kv.js';
+import { type Reading, Row } from '../reads.js';
+import { restAbove, restBelow } from './covered.js';
+import { unpack } from './packed.js';
+
+/** The feature level from which a scan can have an offset or a delimiter. */
+const LEVEL_OF_OFFSETS = 6;
+/** The highest limit of a scan that names its partition: one page. */
+const SHORT_SCAN_ROWS = 1000n;
+/** A scan asks this many partitions by itself. A node reads the rest, because it can do so in parallel. */
+const ROUTED_PAGES_MAX = 3;
+
+export interface ScanPage extends Pick<ScanReply, 'reads' | 'checks'> {
+  rows: Row[];
+}
+
+/**
+ * Reads the pages of one scan.
+ *
+ * A short scan names the partition of its first row, as a get does. Such an answer has no page token. If it is incomplete,
+ * the scanner narrows the request to the rest of the range, and sends it to the node that has those rows.
+ */
+export class Scanner {
+  hasMore = true;
+  #routedPages = 0;
+  #lastKey: Buffer | undefined;
+
+  /** It changes the request. */
+  constructor(
+    readonly reading: Reading,
+    readonly request: ScanRequest,
+  ) {
+    request.keyspace = reading.keyspace;
+    request.options = reading.options;
+    request.packed = true;
+  }
+
+  /** Reads a page, and moves the request on to the next one. */
+  async next(plan: Plan): Promise<ScanPage> {
+    const { reading, request } = this;
+    if (request.offset > 0n || request.delimiter.length > 0) {
+      await reading.calls.requireLevel(plan, LEVEL_OF_OFFSETS, 'a scan with an offset or a delimiter', false);
+    }
+    const route = this.route();
+    if (this.#isShort()) reading.nameRange(route, request.range!, request.offset > 0n);
+    const { scan } = await reading.calls.send(plan, { scan: request }, route);
+    reading.observeRoute(route);
+    const page = this.accept(scan!);
+    if (route?.namesPartition && page.rows.length < request.limit!) this.#narrow(scan!, page.rows.length);
+    return page;
+  }
+
+  /** The way for the next page. */
+  route(): Route | undefined {
+    const { keyspace, range, order, pageToken } = this.request;
+    const first = order === Order.ORDER_DESCENDING ? 'upper' : 'lower';
+    const edge = pageToken.length > 0 ? 'unknown' : first;
+    return this.reading.route({ keyspace, range: range!, edge, lastKey: this.#lastKey });
+  }
+
+  accept({ rows: plain, packedRows, reads, checks, nextPageToken }: ScanReply): ScanPage {
+    const rows = packedRows.length > 0 ? unpack(packedRows) : plain.map((row) => new Row(row));
+    reads.forEach(this.reading.observe);
+    this.request.pageToken = nextPageToken;
+    this.hasMore = nextPageToken.length > 0;
+    if (this.hasMore) this.#lastKey = rows.at(-1)?.key ?? this.#lastKey;
+    return { rows, reads, checks };
+  }
+
+  #isShort(): boolean {
+    const { pageRows, pageToken, delimiter, withChecks, limit } = this.request;
+    const isPlain = pageRows === 0 && pageToken.length === 0 && delimiter.length === 0 && !withChecks;
+    return isPlain && limit !== undefined && limit <= SHORT_SCAN_ROWS && this.#routedPages < ROUTED_PAGES_MAX;
+  }
+
+  /** Takes the answered part out of the request. The replica has checked that it owns the near end of the range. */
+  #narrow({ covered, skipped }: ScanReply, rows: number): void {
+    const { request } = this;
+    const restOf = request.order === Order.ORDER_DESCENDING ? restBelow : restAbove;
+    const rest = restOf(covered?.range, request.range!);
+    if (!rest) return;
+    this.hasMore = true;
+    this.#routedPages++;
+    request.range = rest;
+    request.limit = request.limit! - BigInt(rows);
+    request.offset -= skipped;
+  }
+}
