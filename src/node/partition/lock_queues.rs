@@ -191,6 +191,16 @@ impl LockQueues {
         Some(result)
     }
 
+    /// Forgets any other place of a waiter that states its own. It got that one from another leader, after the answer of this
+    /// one was lost.
+    pub fn forget_other_place(&self, key: &[u8], stated: Place) {
+        self.change(key, |queue| {
+            if queue.since.get(&stated.waiter) != Some(&stated.since) {
+                queue.remove(stated.waiter);
+            }
+        });
+    }
+
     /// Takes a waiter out of a queue.
     pub fn leave(&self, key: &[u8], waiter: u64) {
         self.change(key, |queue| queue.remove(waiter));
@@ -295,5 +305,17 @@ mod tests {
         sleep(ABSENT_MAX).await;
         queues.forget_absent();
         assert_eq!(queues.waiters(), 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_place_that_a_waiter_states_replaces_one_of_which_it_never_learned() {
+        let queues = LockQueues::default();
+        let ask = async |since| {
+            queues.wait(b"lock", Place { since, waiter: 7 }, Instant::now(), || false).await.unwrap().since
+        };
+        assert_eq!([ask(10).await, ask(15).await], [10, 10], "a first request is repeated");
+        queues.forget_other_place(b"lock", Place { since: 20, waiter: 7 });
+        assert_eq!(ask(20).await, 20);
+        assert_eq!(queues.waiters(), 1);
     }
 }

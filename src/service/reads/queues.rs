@@ -60,6 +60,10 @@ impl Call<'_> {
             since => (since, LOCK_WAIT_MAX.min(self.deadline.saturating_duration_since(now) / LOCK_WAIT_PART)),
         };
         let is_free = || group.read(|machine, _| matches!(machine.store().get_within(key, None, 0), Ok(Ok(None))));
-        Ok(queues.wait(key, LockPlace { since, waiter: options.lock_waiter }, now + wait, is_free).await)
+        let place = LockPlace { since, waiter: options.lock_waiter };
+        if options.waits_since != 0 {
+            queues.forget_other_place(key, place);
+        }
+        Ok(queues.wait(key, place, now + wait, is_free).await)
     }
 }
