@@ -23,10 +23,10 @@
 pub mod names;
 pub mod net;
 pub mod race;
-mod shards;
+mod stripes;
 mod virtual_time;
 
-pub use shards::Shards;
+pub use stripes::Stripes;
 pub use virtual_time::{VirtualTime, clock};
 
 use parking_lot::Mutex;
@@ -100,7 +100,7 @@ tokio::task_local! {
 pub struct Scope {
     /// `None`: random numbers come from the system.
     rng: Option<Mutex<StdRng>>,
-    tasks: Shards<Tasks>,
+    tasks: Stripes<Tasks>,
     paused: AtomicBool,
     parked: Mutex<Parked>,
 }
@@ -137,7 +137,7 @@ impl Scope {
     }
 
     fn new(rng: Option<Mutex<StdRng>>) -> Arc<Self> {
-        Arc::new(Self { rng, tasks: Shards::default(), paused: AtomicBool::new(false), parked: Mutex::default() })
+        Arc::new(Self { rng, tasks: Stripes::default(), paused: AtomicBool::new(false), parked: Mutex::default() })
     }
 
     /// Runs `future` as part of this scope.

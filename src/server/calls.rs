@@ -20,7 +20,10 @@ use super::{
         response::ResponseBody,
     },
     process::lifecycle::Stage,
-    rows::kv::{self, KvService},
+    rows::{
+        kv::{self, KvService},
+        shared_waits::SharedWaits,
+    },
 };
 use futures_util::{StreamExt as _, stream};
 use hyper::{Request, Response, body::Incoming, server::conn::http2, service::service_fn};
@@ -56,6 +59,13 @@ pub(super) const GIVEN_UP_MAX: usize = 16_384;
 /// end.
 const LAST_ANSWERS_MAX: Duration = Duration::from_secs(1);
 
+/// What the calls of all connections share.
+struct Services {
+    kv: KvService,
+    waits: Arc<SharedWaits>,
+    routes: Routes,
+}
+
 /// Accepts connections until the node stops. Each connection is served by a task of its own, which ends with the
 /// connection, even if that is later.
 pub(crate) async fn serve(
@@ -75,11 +85,12 @@ pub(crate) async fn serve(
         .max_local_error_reset_streams(GIVEN_UP_MAX)
         .auto_date_header(false);
     let lifecycle = kv.0.lifecycle.clone();
+    let services = Arc::new(Services { kv, waits: Arc::default(), routes });
     let mut connections = pin!(connections.take_until(Box::pin(lifecycle.reached(Stage::Closing))));
     while let Some(connection) = connections.next().await {
         // An error means that the client has left already.
         let Ok(connection) = connection else { continue };
-        env::spawn(serve_connection(connection, http.clone(), kv.clone(), routes.clone()));
+        env::spawn(serve_connection(connection, http.clone(), Arc::clone(&services)));
     }
 }
 
@@ -87,9 +98,9 @@ pub(crate) async fn serve(
 async fn serve_connection(
     connection: Connection<net::Stream>,
     http: http2::Builder<TokioExecutor>,
-    kv: KvService,
-    routes: Routes,
+    services: Arc<Services>,
 ) {
+    let kv = &services.kv;
     let lifecycle = kv.0.lifecycle.clone();
     let open = lifecycle.open();
     let from = connection.peer();
@@ -123,7 +134,7 @@ async fn serve_connection(
     let origin = Arc::new(origin);
     let service = service_fn(|request: Request<Incoming>| {
         let client = Span::of_client(|name| request.headers().get(name)?.to_str().ok());
-        client.run(answer(kv.clone(), routes.clone(), Arc::clone(&origin), request))
+        client.run(answer(Arc::clone(&services), Arc::clone(&origin), request))
     });
     let served = http.serve_connection(TokioIo::new(connection), service);
     until_closed(&kv.0, &origin, served, http2::Connection::graceful_shutdown).await;
@@ -168,11 +179,11 @@ pub(super) async fn until_closed<C: Future<Output = Result<(), E>>, E: Display>(
 }
 
 async fn answer(
-    kv: KvService,
-    routes: Routes,
+    services: Arc<Services>,
     origin: Arc<Origin>,
     request: Request<Incoming>,
 ) -> Result<Response<ResponseBody>, Infallible> {
+    let Services { kv, waits, routes } = &*services;
     let (mut head, body) = request.into_parts();
     if kv.0.lifecycle.is(Stage::Starting) {
         Box::pin(kv.0.lifecycle.started(head.uri.path())).await;
@@ -197,10 +208,10 @@ async fn answer(
     }
     let uri = head.uri.clone();
     let mut answer = if uri.path() == meridian_proto::stream::PATH {
-        kv.pipeline(sender, &head.headers, body)
+        kv.pipeline(Arc::clone(waits), sender, &head.headers, body)
     } else {
         head.extensions.insert(sender);
-        Box::pin(routed(routes, Request::from_parts(head, Body::new(body)))).await
+        Box::pin(routed(routes.clone(), Request::from_parts(head, Body::new(body)))).await
     };
     if let Some(id) = cluster {
         answer.headers_mut().insert(CLUSTER_HEADER, id);

@@ -400,7 +400,6 @@ async fn start_process(
         audit: process::audit::Audit::default(),
         switches: std::sync::OnceLock::new(),
         newcomers: port::newcomers::Newcomers::default(),
-        shared_waits: rows::shared_waits::SharedWaits::default(),
         client_certificates: process::client_certificates::ClientCertificates::default(),
         published_at: tokio::sync::Mutex::default(),
         passwords: passwords::Passwords::default(),

@@ -17,7 +17,7 @@ use meridian_base::{
     invariant,
 };
 use meridian_client::router::reminder::{self, REMIND_AFTER};
-use meridian_env::{self as env, Shards};
+use meridian_env::{self as env, Stripes};
 use std::{
     collections::{BTreeMap, VecDeque},
     hash::Hash,
@@ -43,7 +43,7 @@ const TURNS_MAX: usize = 3;
 const DEADLINE_PART: u32 = 16;
 
 /// The open bundles of requests `R` with answers `A`. Requests of different keys never share a bundle.
-pub struct Collector<K, R, A>(Shards<Open<K, R, A>>);
+pub struct Collector<K, R, A>(Stripes<Open<K, R, A>>);
 
 struct Open<K, R, A> {
     /// By key and number.
@@ -102,7 +102,7 @@ pub(crate) struct Joining<R> {
 
 impl<K, R, A> Default for Collector<K, R, A> {
     fn default() -> Self {
-        Self(Shards::default())
+        Self(Stripes::default())
     }
 }
 

@@ -17,12 +17,9 @@ use super::{
     commits::Carrier,
     convert::{self, Rules},
     pages::Pages,
-    read_point::{self, Freshness},
+    read_point::{self, Freshness, SharedCheck},
     read_stats::ReadStats,
-    reads::at_once::SharedCheck,
     request_counts::{Counts, RequestCounts},
-    responder::Terms,
-    writes::transactions::is_short_verify,
 };
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -72,6 +69,15 @@ pub(crate) struct Executor {
 pub(super) trait LeaseReader: Send + Sync {
     /// The first of these leases that has ended, or was never granted.
     fn first_ended(&self, ids: BTreeSet<u64>, deadline: Instant) -> BoxFuture<'_, Result<Option<u64>, Error>>;
+}
+
+/// What requests bring along from their pipeline.
+#[derive(Clone, Copy, Default, Debug)]
+pub struct Terms<'a> {
+    /// With it, linearizable reads need no leadership check of their own.
+    pub check: Option<&'a SharedCheck>,
+    /// The memory for their answers, if that is only a share of the node's.
+    pub budget: Option<&'a Arc<ResponseBudget>>,
 }
 
 /// What the execution of requests to one partition needs.
@@ -170,7 +176,7 @@ impl Executor {
     ) -> Result<Option<Call<'a>>, Error> {
         let op = request.and_then(|request| request.op.as_ref()).ok_or_else(op::unknown)?;
         let deadline = time.end;
-        let began = check.map_or(time.start, SharedCheck::began);
+        let began = check.map_or(time.start, |check| check.began);
         if began >= deadline {
             return Err(Error::new(Reason::DeadlineExceeded, "the deadline had passed when the request was looked at"));
         }
@@ -289,6 +295,14 @@ pub fn short_range_rows(op: &Op) -> Option<usize> {
         }
         _ => None,
     }
+}
+
+/// Most rows of a verify that shares a bundle.
+const SHORT_VERIFY_ROWS_MAX: usize = 16;
+
+/// Whether this is a verify that can share a bundle: it checks a few rows, and no range.
+pub(crate) fn is_short_verify(op: &Op) -> bool {
+    matches!(op, Op::Verify(op::Verify { request, .. }) if request.ranges.is_empty() && request.checks.len() <= SHORT_VERIFY_ROWS_MAX)
 }
 
 /// Whether a request with this operation can change rows.

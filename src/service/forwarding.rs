@@ -11,8 +11,7 @@
 
 use super::{
     collector::{self, Bundle, Collector, Joining},
-    executor::{self, Executor, alike, short_range_rows},
-    writes::transactions::is_short_verify,
+    executor::{self, Executor, alike, is_short_verify, short_range_rows},
 };
 use bytes::Bytes;
 use futures_util::FutureExt as _;

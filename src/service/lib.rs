@@ -28,7 +28,8 @@ pub mod request_counts;
 pub mod responder;
 pub mod writes;
 
-pub use reads::at_once::{SharedCheck, is_short_read};
+pub use read_point::SharedCheck;
+pub use reads::at_once::is_short_read;
 
 use meridian_base::error::{Error, Reason};
 

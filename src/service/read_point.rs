@@ -16,7 +16,7 @@ use meridian_node::{Node, Partition, close_time};
 use meridian_proto::v1;
 use meridian_raft::{LeadershipCheck, ReadIndexError};
 use meridian_telemetry as telemetry;
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 use tokio::time::Instant;
 
 /// How often a waiting read checks whether its group has lost its quorum.
@@ -81,6 +81,26 @@ impl Freshness {
             v1::Role::Follower => "follower",
             v1::Role::Learner => "learner",
         }
+    }
+}
+
+/// A leadership check of one replica. It holds for the linearizable reads that arrived before it began.
+pub struct SharedCheck {
+    pub(crate) partition: Arc<Partition>,
+    pub(crate) began: Instant,
+    pub(crate) result: Result<Freshness, Error>,
+}
+
+impl SharedCheck {
+    /// `None` if another replica has taken the place of the checked one.
+    pub(crate) fn result_for(&self, partition: &Arc<Partition>) -> Option<&Result<Freshness, Error>> {
+        Arc::ptr_eq(&self.partition, partition).then_some(&self.result)
+    }
+}
+
+impl std::fmt::Debug for SharedCheck {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.result.fmt(f)
     }
 }
 

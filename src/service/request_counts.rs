@@ -4,7 +4,7 @@
 //! and a failure on the node that tells the client.
 
 use meridian_base::{error::Reason, key::KeyspaceId};
-use meridian_env::Shards;
+use meridian_env::Stripes;
 use meridian_proto::op::Answer;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -59,7 +59,7 @@ impl Counts {
 
 /// The requests since the last look, by the id of their keyspace, and the failures by the kind of their error.
 #[derive(Debug, Default)]
-pub struct RequestCounts(Shards<BTreeMap<u64, Counts>>, Mutex<BTreeMap<&'static str, u64>>);
+pub struct RequestCounts(Stripes<BTreeMap<u64, Counts>>, Mutex<BTreeMap<&'static str, u64>>);
 
 impl RequestCounts {
     /// Counts requests to a keyspace.
@@ -83,7 +83,7 @@ impl RequestCounts {
     /// The requests since the last call.
     pub fn take(&self) -> BTreeMap<u64, Counts> {
         let mut all = BTreeMap::<u64, Counts>::new();
-        for (keyspace, counts) in self.0.each().flat_map(|mut shard| std::mem::take(&mut *shard)) {
+        for (keyspace, counts) in self.0.each().flat_map(|mut stripe| std::mem::take(&mut *stripe)) {
             all.entry(keyspace).or_default().add(counts);
         }
         all

@@ -32,7 +32,7 @@ use super::{
     collector::BUNDLE_MAX,
     commits,
     etcd::Stores,
-    executor::{Executor, alike, keyspace_unknown},
+    executor::{Executor, Terms, alike, keyspace_unknown},
     forwarding::{self, Forwarder, reply_of},
     leases::{
         Leases,
@@ -53,7 +53,7 @@ use meridian_client::{
     router::{Caller as _, Outgoing, Router, RowWatch},
 };
 use meridian_env as env;
-use meridian_node::{Node, ResponseBudget, config::Limits};
+use meridian_node::{Node, config::Limits};
 use meridian_proto::{
     batch::{Items, Requests},
     op::{self, Answer, Op, Rows},
@@ -79,15 +79,6 @@ const DEADLINE_MAX: Duration = Duration::from_secs(3_600);
 /// How long a request may take: as long as its client asks for, or else the default of the node.
 pub fn patience(asked: Option<Duration>, default: Duration) -> Duration {
     asked.unwrap_or(default).min(DEADLINE_MAX)
-}
-
-/// What requests bring along from their pipeline.
-#[derive(Clone, Copy, Default, Debug)]
-pub struct Terms<'a> {
-    /// With it, linearizable reads need no leadership check of their own.
-    pub check: Option<&'a SharedCheck>,
-    /// The memory for their answers, if that is only a share of the node's.
-    pub budget: Option<&'a Arc<ResponseBudget>>,
 }
 
 /// Answers the requests of the API on behalf of one node. Cheap to clone.

@@ -4,7 +4,7 @@
 //! requests of a node. Counters and gauges stay with the exporter.
 
 use crate::METRICS;
-use meridian_env::Shards;
+use meridian_env::Stripes;
 use metrics::{Counter, Gauge, Histogram, HistogramFn, Key, KeyName, Metadata, Recorder, SharedString, Unit};
 use metrics_exporter_prometheus::{PrometheusRecorder, formatting};
 use parking_lot::Mutex;
@@ -23,7 +23,7 @@ static ALL: Mutex<BTreeMap<Series, Arc<Buckets>>> = Mutex::new(BTreeMap::new());
 
 struct Buckets {
     limits: &'static [f64],
-    counts: Shards<Counts>,
+    counts: Stripes<Counts>,
 }
 
 #[derive(Default)]
@@ -49,9 +49,9 @@ impl HistogramFn for Buckets {
 impl Buckets {
     fn render(&self, name: &str, labels: &[String]) -> String {
         let mut all = Counts::default();
-        for shard in self.counts.each() {
-            all.sum += shard.sum;
-            all.samples.iter_mut().zip(shard.samples).for_each(|(sum, more)| *sum += more);
+        for stripe in self.counts.each() {
+            all.sum += stripe.sum;
+            all.samples.iter_mut().zip(stripe.samples).for_each(|(sum, more)| *sum += more);
         }
         let mut lines = Vec::new();
         let mut count = 0;
@@ -114,7 +114,7 @@ impl Recorder for WithHistograms {
             .map(|label| format!("{}=\"{}\"", label.key(), formatting::sanitize_label_value(label.value())));
         let mut all = ALL.lock();
         let known = all.entry((key.name().to_owned(), labels.collect()));
-        let buckets = known.or_insert_with(|| Arc::new(Buckets { limits, counts: Shards::default() }));
+        let buckets = known.or_insert_with(|| Arc::new(Buckets { limits, counts: Stripes::default() }));
         Histogram::from_arc(Arc::clone(buckets))
     }
 }
@@ -129,7 +129,7 @@ mod tests {
         for (limits, labels) in [(SECONDS, vec![("code", "OK")]), (ITEMS, vec![])] {
             let exporter = PrometheusBuilder::new().set_buckets(limits).unwrap().build_recorder();
             let theirs = metrics::with_local_recorder(&exporter, || metrics::histogram!("times", &labels));
-            let ours = Buckets { limits, counts: Shards::default() };
+            let ours = Buckets { limits, counts: Stripes::default() };
             for value in [0.0, 0.25, 0.375, 1.0, 5.0, 2_000.0] {
                 theirs.record_many(value, 3);
                 std::thread::scope(|threads| drop(threads.spawn(|| ours.record_many(value, 3))));

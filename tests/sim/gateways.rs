@@ -18,10 +18,7 @@ use meridian_proto::{
     op::{self, Answer},
     plain, v1,
 };
-use meridian_service::{
-    is_short_read,
-    responder::{Responder, Terms},
-};
+use meridian_service::{executor::Terms, is_short_read, responder::Responder};
 use std::{sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep, timeout_at};
 

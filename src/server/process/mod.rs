@@ -17,7 +17,7 @@ pub(crate) mod progress;
 pub(crate) mod releases;
 pub(crate) mod waiting;
 
-use super::{MESSAGE_BYTES_MAX, Responder, StartError, port::newcomers::Newcomers, rows::shared_waits::SharedWaits};
+use super::{MESSAGE_BYTES_MAX, Responder, StartError, port::newcomers::Newcomers};
 use arc_swap::ArcSwapOption;
 use audit::Audit;
 use catch_up::CatchUp;
@@ -148,7 +148,6 @@ pub(crate) struct Process {
     pub(super) changes: Arc<finished::PastChanges>,
     pub(super) audit: Audit,
     pub(super) newcomers: Newcomers,
-    pub(super) shared_waits: SharedWaits,
     pub(super) client_certificates: client_certificates::ClientCertificates,
     /// When the metrics of the whole cluster were set.
     pub(super) published_at: tokio::sync::Mutex<Option<tokio::time::Instant>>,

@@ -9,7 +9,10 @@ use meridian_proto::{
     op::{self, Answer, Op},
 };
 use meridian_service::{
-    SharedCheck, executor::is_write, forwarding::reply_of, request_counts::is_redirection, responder::Terms,
+    SharedCheck,
+    executor::{Terms, is_write},
+    forwarding::reply_of,
+    request_counts::is_redirection,
 };
 use meridian_telemetry::traces::Span;
 use std::sync::Arc;

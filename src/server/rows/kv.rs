@@ -5,7 +5,7 @@
 //! The service does not use the server that tonic generates. tonic's part of a unary call (a router, layers, streams of one
 //! message in buffers of 8 KiB, four boxes) takes as much time as the read of a row.
 
-use super::{heartbeats::Heartbeats, pipeline::Pipeline, row_watch};
+use super::{heartbeats::Heartbeats, pipeline::Pipeline, row_watch, shared_waits::SharedWaits};
 use crate::{
     Process,
     access::Sender,
@@ -104,7 +104,13 @@ impl KvService {
     }
 
     /// Answers a call of `Pipeline`.
-    pub(crate) fn pipeline(&self, sender: Sender, headers: &HeaderMap, requests: Incoming) -> Response<Body> {
+    pub(crate) fn pipeline(
+        &self,
+        waits: Arc<SharedWaits>,
+        sender: Sender,
+        headers: &HeaderMap,
+        requests: Incoming,
+    ) -> Response<Body> {
         let pass_to = headers.get(stream::PASS_TO_HEADER).map(|node| node.to_str().unwrap_or_default().parse());
         let Ok(pass_to) = pass_to.transpose() else {
             return status_of(&Error::field(stream::PASS_TO_HEADER, "the header is not the id of a node")).into_http();
@@ -113,7 +119,7 @@ impl KvService {
         let is_other = |meant: &u64| self.0.running().is_ok_and(|running| running.responder.node().id().0 != *meant);
         let pass_to = pass_to.or_else(|| meant.filter(is_other)).map(NodeId);
         let heartbeats = headers.contains_key(stream::HEARTBEATS_HEADER).then(Heartbeats::default);
-        response::of_body(Body::new(Pipeline::new(Arc::clone(&self.0), sender, pass_to, heartbeats, requests)))
+        response::of_body(Body::new(Pipeline::new(Arc::clone(&self.0), waits, sender, pass_to, heartbeats, requests)))
     }
 
     /// Answers an operation. `op` is empty afterwards.

@@ -31,7 +31,7 @@ use super::{
     inbox::{Inbox, unreadable},
     job::{Job, Way},
     outbox::{Outbox, Place, REPLY_BYTES_MAX},
-    shared_waits::{self, Queued},
+    shared_waits::{self, Queued, SharedWaits},
 };
 use crate::{Process, Responder, access::Sender, process::lifecycle::Stage, quotas};
 use bytes::Bytes;
@@ -93,6 +93,7 @@ struct Client {
     /// The answers that did not wait, after room for the prefix of their message. Empty if there are none.
     at_once: Vec<u8>,
     outbox: Outbox,
+    waits: Arc<SharedWaits>,
     shared_writes: Option<Queued>,
 }
 
@@ -121,6 +122,7 @@ impl Pipeline {
     /// Executes the requests of a stream. With `pass_to`, that node executes them.
     pub(crate) fn new(
         process: Arc<Process>,
+        waits: Arc<SharedWaits>,
         sender: Sender,
         pass_to: Option<NodeId>,
         heartbeats: Option<Heartbeats>,
@@ -132,6 +134,7 @@ impl Pipeline {
             spans: ClientSpans::new(),
             at_once: Vec::new(),
             outbox: Outbox::default(),
+            waits,
             shared_writes: None,
         };
         let inbox = Inbox::new(&process, requests);
@@ -260,7 +263,8 @@ impl Client {
 
     fn read(&mut self, process: &Arc<Process>, responder: &Responder, mut requests: Vec<op::Request>) {
         if matches!(ReadLevel::of(requests[0].op.as_ref().and_then(Op::options)), Ok(ReadLevel::Linearizable)) {
-            return shared_waits::read(process, responder, self.job(Place::Executing, requests));
+            let job = self.job(Place::Executing, requests);
+            return shared_waits::read(&self.waits, process, responder, job);
         }
         shared_waits::read_at_once(
             responder,
@@ -277,7 +281,7 @@ impl Client {
 
     fn write(&mut self, process: &Arc<Process>, responder: &Responder, requests: Vec<op::Request>) {
         let job = self.job(Place::Executing, requests);
-        self.shared_writes = Some(shared_waits::write(process, responder, job));
+        self.shared_writes = Some(shared_waits::write(&self.waits, process, responder, job));
     }
 
     fn watch(&mut self, process: &Arc<Process>, requests: Vec<op::Request>) {

@@ -20,9 +20,8 @@ use meridian_proto::{
 use meridian_service::{
     SharedCheck,
     collector::{ASKED_ROW_BYTES, BUNDLE_ROWS, Collector},
-    executor::short_range_rows,
+    executor::{Terms, short_range_rows},
     forwarding::{is_short, waits_alike},
-    responder::Terms,
 };
 use meridian_telemetry::traces::Span;
 use std::sync::Arc;
@@ -46,7 +45,7 @@ type Unqueued = oneshot::Sender<()>;
 pub(super) type Queued = oneshot::Receiver<()>;
 
 /// Answers short linearizable reads after the next leadership check of their partition.
-pub(super) fn read(process: &Arc<Process>, responder: &Responder, job: Job) {
+pub(super) fn read(waits: &SharedWaits, process: &Arc<Process>, responder: &Responder, job: Job) {
     let partition = partition_of(&job);
     let deadline = responder.deadline_of(&job.requests, job.began);
     let rows: usize =
@@ -65,7 +64,7 @@ pub(super) fn read(process: &Arc<Process>, responder: &Responder, job: Job) {
             }
         }
     };
-    process.shared_waits.reads.hand_over(partition, job, rows * ROW_BYTES, deadline, |_, _| true, executor);
+    waits.reads.hand_over(partition, job, rows * ROW_BYTES, deadline, |_, _| true, executor);
 }
 
 fn read_after(process: &Arc<Process>, responder: &Responder, mut job: Job, check: Option<&Arc<SharedCheck>>) {
@@ -117,13 +116,13 @@ pub(super) fn are_small_writes(requests: &[op::Request]) -> bool {
 }
 
 /// Executes small writes together with those of other pipelines.
-pub(super) fn write(process: &Arc<Process>, responder: &Responder, job: Job) -> Queued {
+pub(super) fn write(waits: &SharedWaits, process: &Arc<Process>, responder: &Responder, job: Job) -> Queued {
     let partition = partition_of(&job);
     let deadline = responder.deadline_of(&job.requests, job.began);
     let bytes = job.requests.len() * ROW_BYTES;
     let (unqueued, queued) = oneshot::channel();
     let alike = |(one, _): &(Job, _), (other, _): &(Job, _)| waits_alike(&one.requests[0], &other.requests[0]);
-    process.shared_waits.writes.hand_over(partition, (job, unqueued), bytes, deadline, alike, || {
+    waits.writes.hand_over(partition, (job, unqueued), bytes, deadline, alike, || {
         let process = Arc::clone(process);
         let responder = responder.clone();
         async move |jobs: Vec<(Job, Unqueued)>, deadline| {

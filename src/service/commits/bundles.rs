@@ -4,8 +4,8 @@
 //! Steps for different partitions share no frame, because a partition without a quorum would hold back the votes of the others.
 
 use super::{
-    messages::{StepReply, StepRequest, unanswered},
-    participant::{Urgency, Voted},
+    messages::{StepReply, StepRequest, Voted, unanswered},
+    participant::Urgency,
 };
 use crate::collector::{Bundle, Collector, Joining};
 use bytes::Bytes;

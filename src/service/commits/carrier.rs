@@ -4,8 +4,9 @@
 
 use super::{
     bundles::{Bundles, Target},
+    messages::Voted,
     messages::unanswered,
-    participant::{self, Urgency, Voted},
+    participant::{self, Urgency},
     running::Running,
 };
 use futures_util::future::join_all;

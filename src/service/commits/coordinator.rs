@@ -10,7 +10,8 @@
 use super::{
     carrier::{Carrier, Destination, Transaction, ending_deadline, slack},
     hurry,
-    participant::{self, Urgency, Voted},
+    messages::Voted,
+    participant::{self, Urgency},
     running::{Listed, RETRY_MS},
 };
 use crate::convert;

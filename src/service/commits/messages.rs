@@ -1,6 +1,5 @@
 //! The bodies of frames of the kind [`Step`](meridian_transport::Kind::Step). From feature level 3 on.
 
-use super::participant::Voted;
 use bytes::Bytes;
 use meridian_base::{
     error::{Error, Outcome, Reason},
@@ -13,6 +12,18 @@ use meridian_raft::LogPosition;
 use meridian_transport::Kind;
 use prost::Message as _;
 use tokio::time::Instant;
+
+/// The answer of a partition to a step.
+#[derive(Clone, Debug)]
+pub(super) struct Voted {
+    pub(super) vote: Vote,
+    pub(super) partition: PartitionId,
+    pub(super) node: NodeId,
+    /// The log entry. Zero if the vote needed none.
+    pub(super) at: LogPosition,
+    /// Whether the partition has prepared the step and keeps a history. Any of its replicas may then have watchers.
+    pub(super) keeps_history: bool,
+}
 
 /// Asks the leader of a partition to log a step.
 #[derive(Clone, PartialEq, prost::Message)]

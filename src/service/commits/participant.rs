@@ -1,10 +1,10 @@
 //! Puts a step into the log of a partition that this node leads.
 
-use super::hurry;
+use super::{hurry, messages::Voted};
 use crate::convert::{self, ROUTED_BYTES_MAX};
 use meridian_base::{
     error::{Error, Outcome, Reason},
-    key::{NodeId, PartitionId},
+    key::PartitionId,
 };
 use meridian_kv::{self as kv, Vote};
 use meridian_node::{CommittedWrite, Node, Partition, WritePermit};
@@ -17,18 +17,6 @@ pub(super) enum Urgency {
     Now,
     /// No client waits for it: see [`Partition::write_deferred`].
     Deferred,
-}
-
-/// The answer of a partition to a step.
-#[derive(Clone, Debug)]
-pub(super) struct Voted {
-    pub(super) vote: Vote,
-    pub(super) partition: PartitionId,
-    pub(super) node: NodeId,
-    /// The log entry. Zero if the vote needed none.
-    pub(super) at: LogPosition,
-    /// Whether the partition has prepared the step and keeps a history. Any of its replicas may then have watchers.
-    pub(super) keeps_history: bool,
 }
 
 impl Voted {

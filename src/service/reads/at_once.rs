@@ -9,15 +9,14 @@
 
 use super::{SLICE_BYTES, range_read::RangeRead};
 use crate::{
-    executor::{Call, Executor, short_range_rows},
-    read_point::{self, Freshness},
-    responder::Terms,
+    executor::{Call, Executor, Terms, short_range_rows},
+    read_point::{self, Freshness, SharedCheck},
 };
 use bytes::{Bytes, BytesMut};
-use meridian_base::{error::Error, key::PartitionId};
+use meridian_base::key::PartitionId;
 use meridian_client::{consistency::ReadLevel, query::PAGE_BYTES_MAX};
 use meridian_kv::{self as kv, Keys, SCAN_EXAMINED_MAX};
-use meridian_node::{Partition, SMALL_RESPONSE_BYTES};
+use meridian_node::SMALL_RESPONSE_BYTES;
 use meridian_proto::{
     batch,
     op::{self, Op},
@@ -25,7 +24,7 @@ use meridian_proto::{
     v1,
 };
 use meridian_telemetry as telemetry;
-use std::{ops::Range, sync::Arc};
+use std::ops::Range;
 use tokio::time::Instant;
 
 /// Whether this is a get, a short scan or a count that names its partition, reads the present, and enters no queue.
@@ -36,32 +35,10 @@ pub fn is_short_read(request: &op::Request) -> bool {
     is_short && op.options().is_none_or(|options| options.at == 0)
 }
 
-/// A leadership check of one replica. It holds for the linearizable reads that arrived before it began.
-pub struct SharedCheck {
-    partition: Arc<Partition>,
-    began: Instant,
-    result: Result<Freshness, Error>,
-}
-
 impl SharedCheck {
     /// Starts to load the rows of the first [`kv::PREFETCH_ROWS_MAX`] of these requests, all at the same time.
     pub fn prefetch<'a>(&self, requests: impl Iterator<Item = &'a op::Request>) {
         self.partition.group().try_read(|machine| machine.store().prefetch(requests.filter_map(key_of)));
-    }
-
-    pub(crate) const fn began(&self) -> Instant {
-        self.began
-    }
-
-    /// `None` if another replica has taken the place of the checked one.
-    pub(crate) fn result_for(&self, partition: &Arc<Partition>) -> Option<&Result<Freshness, Error>> {
-        Arc::ptr_eq(&self.partition, partition).then_some(&self.result)
-    }
-}
-
-impl std::fmt::Debug for SharedCheck {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        self.result.fmt(f)
     }
 }
 

@@ -82,14 +82,6 @@ fn not_applied(failed: kv::Failed) -> v1::TransactReply {
     v1::TransactReply { changed_rows, changed_ranges, unmet_writes, ..Default::default() }
 }
 
-/// Most rows of a verify that shares a bundle.
-const SHORT_VERIFY_ROWS_MAX: usize = 16;
-
-/// Whether this is a verify that can share a bundle: it checks a few rows, and no range.
-pub(crate) fn is_short_verify(op: &Op) -> bool {
-    matches!(op, Op::Verify(op::Verify { request, .. }) if request.ranges.is_empty() && request.checks.len() <= SHORT_VERIFY_ROWS_MAX)
-}
-
 impl Call<'_> {
     /// Answers verifies with the same options after one leadership check. Returns one answer for each, in order.
     pub(crate) async fn verifies(&self, requests: Vec<op::Request>) -> Vec<Result<Answer, Error>> {

@@ -6,34 +6,34 @@ use std::{
     sync::atomic::{AtomicUsize, Ordering},
 };
 
-const SHARDS: usize = 32;
+const STRIPES: usize = 32;
 
-/// Each shard has its own lines of the CPU's cache.
+/// Each stripe has its own lines of the CPU's cache.
 #[derive(Debug, Default)]
 #[repr(align(128))]
-struct Shard<T>(Mutex<T>);
+struct Stripe<T>(Mutex<T>);
 
 /// The parts of a value. Their number is fixed, so a change of all of them also reaches threads that begin later.
 #[derive(Debug, Default)]
-pub struct Shards<T>(Box<[Shard<T>; SHARDS]>);
+pub struct Stripes<T>(Box<[Stripe<T>; STRIPES]>);
 
-impl<T> Shards<T> {
-    /// Locks the shard of this thread. A simulation has one thread, and so uses one shard.
+impl<T> Stripes<T> {
+    /// Locks the stripe of this thread. A simulation has one thread, and so uses one stripe.
     #[inline]
     pub fn of_thread(&self) -> MutexGuard<'_, T> {
         static THREADS: AtomicUsize = AtomicUsize::new(0);
         thread_local!(static NUMBER: usize = THREADS.fetch_add(1, Ordering::Relaxed));
-        self.0[NUMBER.with(|number| number % SHARDS)].0.lock()
+        self.0[NUMBER.with(|number| number % STRIPES)].0.lock()
     }
 
-    /// Locks the shard of a key.
+    /// Locks the stripe of a key.
     pub fn of_key(&self, key: impl Hash) -> MutexGuard<'_, T> {
         let hash = BuildHasherDefault::<DefaultHasher>::new().hash_one(key);
-        self.0[hash as usize % SHARDS].0.lock()
+        self.0[hash as usize % STRIPES].0.lock()
     }
 
-    /// Locks one shard after the other.
+    /// Locks one stripe after the other.
     pub fn each(&self) -> impl Iterator<Item = MutexGuard<'_, T>> {
-        self.0.iter().map(|shard| shard.0.lock())
+        self.0.iter().map(|stripe| stripe.0.lock())
     }
 }
