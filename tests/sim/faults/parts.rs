@@ -130,6 +130,8 @@ pub(crate) async fn start_without(world: &World, n: u64, part: Part, flaw: Flaw)
         }
         Flaw::Older => world.files_before_start(n),
     };
+    // The log of a running node can have a flipped bit. A start refuses it for that damage, before it looks at its owner.
+    let other = other.filter(|other| part != Part::Log || other.log.recover().is_ok());
     let Some(mixed) = other.and_then(|other| whole.with_part_of(part, other)) else { return };
     world.set_files(n, mixed);
     let Err(refusal) = world.try_restart(n) else {
