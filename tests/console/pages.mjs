@@ -101,7 +101,7 @@ try {
     await go(page, 'overview');
     await page.getByRole('heading', { name: 'All is well' }).waitFor();
     await page.locator('.figures').getByRole('definition').filter({ hasText: 'each counted once' }).getByText('125', { exact: true }).waitFor();
-    await page.getByRole('region', { name: 'Their rows and requests' }).getByRole('cell', { name: '125', exact: true }).waitFor();
+    await page.getByRole('region', { name: 'Their rows and requests' }).locator('td:nth-child(4)').getByText('125', { exact: true }).waitFor();
     await page.getByText('The figures').click();
     await page.getByRole('region', { name: 'Per second' }).locator('td:nth-child(3)').filter({ hasText: /[1-9]/ }).first().waitFor();
     await page.getByText('The times').click();
