@@ -258,8 +258,6 @@ impl NodeCalls {
         deadline: Instant,
     ) -> Result<op::Reply, Error> {
         let used = match request.op {
-            // A snapshot asks only for a position. That waits for no change, and is not worth a new connection.
-            Op::Watch(watch) if watch.query.after.is_none() && self.connected(routing, to).is_some() => Use::Requests,
             Op::Watch(_) => Use::Watches,
             _ if request.pinged().is_some() => Use::Pings,
             _ => Use::Requests,
