@@ -14,11 +14,13 @@ import json
 import os
 import subprocess
 import sys
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 from figures import page, programs
 from figures.programs import ROOT, WORK
-from figures.steps import STEPS, Json, freeze_and_transfers, short_ranges
+from figures.steps import STEPS, Json, freeze_and_transfers, short_ranges, throughput
 
 # The results that the pages show.
 PUBLISHED = ROOT / "benches/figures/results.json"
@@ -50,12 +52,12 @@ def measure_short_ranges(program: Path, client: Path | None) -> None:
         print("The program or the client is not optimized, so the pages stay as they are.")
 
 
-def measure_freeze_and_transfers(program: Path) -> None:
+def measure_alone(name: str, step: Callable[[Path], Json], program: Path) -> None:
     programs.prepare_peers()
     if not programs.is_optimized(program):
-        raise programs.Failure(f"{program} is not optimized; benches/networks.py measures any program")
-    step = freeze_and_transfers(program)
-    publish(json.loads(PUBLISHED.read_text()) | {"freeze-and-transfers": step})
+        raise programs.Failure(f"{program} is not optimized; benches/networks.py and benches/compare take any program")
+    found = step(program)
+    publish(json.loads(PUBLISHED.read_text()) | {name: found})
 
 
 def executable(text: str) -> Path:
@@ -89,17 +91,20 @@ def main() -> int:
     mode.add_argument("--check", action="store_true", help="only check that the pages show the published results")
     mode.add_argument("--short-ranges", type=executable, metavar="PROGRAM", help="only this step, with this program")
     mode.add_argument("--freeze-and-transfers", type=executable, metavar="PROGRAM", help="the same for this step")
-    parser.add_argument("--client", type=executable, help="for --short-ranges: benches/compare, if it is built already")
+    mode.add_argument("--throughput", type=executable, metavar="PROGRAM", help="the same for this step")
+    parser.add_argument("--client", type=executable, help="for a single step: benches/compare, if it is built already")
     options = parser.parse_args()
-    if options.client and not options.short_ranges:
-        parser.error("--client needs --short-ranges")
+    if options.client and not (options.short_ranges or options.throughput):
+        parser.error("--client needs --short-ranges or --throughput")
     if options.check:
         return check()
     try:
         if options.short_ranges:
             measure_short_ranges(options.short_ranges, options.client)
         elif options.freeze_and_transfers:
-            measure_freeze_and_transfers(options.freeze_and_transfers)
+            measure_alone("freeze-and-transfers", freeze_and_transfers, options.freeze_and_transfers)
+        elif options.throughput:
+            measure_alone("throughput", partial(throughput, client=options.client), options.throughput)
         else:
             publish(json.loads(PUBLISHED.read_text()) if options.pages else measure(options.again))
     except (subprocess.CalledProcessError, programs.Failure) as error:

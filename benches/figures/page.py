@@ -6,7 +6,7 @@ from pathlib import Path
 
 from figures.charts import Panel, bars
 from figures.programs import ROOT, Failure
-from figures.steps import SHORT_RANGE_WAYS, SHORT_RANGES, Json
+from figures.steps import SEPARATE, SEPARATE_WAYS, SHORT_RANGE_WAYS, SHORT_RANGES, Json
 
 NAMES = {
     "meridian": "Meridian, Rust library",
@@ -44,21 +44,45 @@ def rates_of(found: Json, *workloads: str) -> Row:
     return [rate(found[workload]["per_second"]) for workload in workloads]
 
 
-def facts(results: Json) -> str:
-    known = results["facts"]
+def setting(known: Json) -> str:
     releases = f"Meridian {known['meridian']} (`cargo build --release`), etcd {known['etcd']}, Valkey {known['valkey']}"
     return f"{releases}. All servers and clients share {known['cores']} cores: {known['processor']}."
 
 
+def facts(results: Json) -> str:
+    text = setting(results["facts"])
+    own = results["throughput"]["facts"]
+    if own != results["facts"]:
+        text += "\n\nThe first chart, its table, the rates of scans and those of partitions are from another run:\n"
+        text += setting(own)
+    return text
+
+
 def headline(results: Json) -> str:
+    step = results["throughput"]
     ways = ("meridian", "meridian-unary", "etcd", "valkey-pipelined")
-    rows = [[NAMES[way], *rates_of(results["rates"][way], "put", "get")] for way in ways]
-    return f"{table(['store and client', 'puts/s', 'gets/s'], rows)}\n\n{facts(results)}"
+    rows = [[NAMES[way], *rates_of(step["rates"][way], "put", "get")] for way in ways]
+    for way in ("meridian", "etcd", "valkey"):
+        rows.append([f"{NAMES[way]}, separate clients", *rates_of(step["separate"][way], *SEPARATE[:2])])
+    return f"{table(['store and client', 'puts/s', 'gets/s'], rows)}\n\n{setting(step['facts'])}"
+
+
+def separate_clients(results: Json) -> str:
+    step = results["throughput"]
+    parts = []
+    for title, figure, digits in (("per second", "per_second", 3), ("CPU of the servers, µs", "servers_cpu_us", 2)):
+        rows = []
+        for way in SEPARATE_WAYS:
+            found = {name: number(each[figure], digits) for name, each in step["separate"][way].items()}
+            rows.append([NAMES[way], *(found.get(name, "–") for name in SEPARATE)])
+        rows.append(["the floor", "–", "–", number(step["floor"][figure], digits), "–"])
+        parts.append(table([title, "put", "get", "`lease` get", "eventual get"], rows))
+    return "\n\n".join([*parts, setting(step["facts"])])
 
 
 def costs(results: Json) -> str:
-    found = {NAMES[way]: results["rates"][way] for way in NAMES}
-    found["Meridian, library with TLS"] = results["tls"]["meridian"]
+    found = {NAMES[way]: results["throughput"]["rates"][way] for way in NAMES}
+    found["Meridian, library with TLS"] = results["throughput"]["tls"]["meridian"]
     rows = []
     for name, each in found.items():
         micros = [number(each[workload]["servers_cpu_us"]) for workload in ("put", "get")]
@@ -81,7 +105,7 @@ def etcd_client(results: Json) -> str:
 
 def ranges(results: Json) -> str:
     workloads = ("scan-1000", "scan-100000")
-    rows = [[NAMES[way], *rates_of(results["rates"][way], *workloads)] for way in WITH_RANGES]
+    rows = [[NAMES[way], *rates_of(results["throughput"]["rates"][way], *workloads)] for way in WITH_RANGES]
     return table(["rows per second in scans of", "1,000 rows", "100,000 rows"], rows)
 
 
@@ -96,11 +120,7 @@ def short_ranges(results: Json) -> str:
         for way in SHORT_RANGE_WAYS:
             rows.append([NAMES[way], *(number(step["rates"][way][name][figure]) for name in SHORT_RANGES)])
         parts.append(table([title, *columns], rows))
-    known = step["facts"]
-    if known != results["facts"]:
-        releases = f"Meridian {known['meridian']}, etcd {known['etcd']} and Valkey {known['valkey']}"
-        parts.append(f"This section is of {releases}, on {known['cores']} cores: {known['processor']}.")
-    return "\n\n".join(parts)
+    return "\n\n".join([*parts, setting(step["facts"])])
 
 
 def beside_scans(results: Json) -> str:
@@ -113,10 +133,11 @@ def beside_scans(results: Json) -> str:
 
 def partitions(results: Json) -> str:
     workloads = ("put", "get", "transfer", "scan-1000")
+    several = results["throughput"]["partitions"]
     rows = [
-        ["Meridian, 1 partition", *rates_of(results["rates"]["meridian"], *workloads)],
-        ["Meridian, 64 partitions", *rates_of(results["partitions"]["meridian"], *workloads)],
-        ["etcd", *rates_of(results["rates"]["etcd"], *workloads)],
+        ["Meridian, 1 partition", *rates_of(results["throughput"]["rates"]["meridian"], *workloads)],
+        *([f"Meridian, {count} partitions", *rates_of(found, *workloads)] for count, found in several.items()),
+        ["etcd", *rates_of(results["throughput"]["rates"]["etcd"], *workloads)],
     ]
     return table(["per second", "puts", "gets", "transactions", "scanned rows"], rows)
 
@@ -198,7 +219,7 @@ def links(results: Json) -> str:
 
 def throughput_chart(results: Json) -> str:
     titles = {"put": "Puts per second", "get": "Gets per second"}
-    found = [results["rates"][way] for way in NAMES]
+    found = [results["throughput"]["rates"][way] for way in NAMES]
     panels = [Panel(title, [each[name]["per_second"] for each in found], rate) for name, title in titles.items()]
     return bars(list(NAMES.values()), panels)
 
@@ -227,12 +248,12 @@ def render(results: Json) -> dict[Path, str]:
     """The text of each file that shows figures."""
     readme = ROOT / "README.md"
     page = ROOT / "benches/README.md"
+    requests = ROOT / "benches/requests.md"
     parts = (
         facts,
         costs,
         libraries,
         etcd_client,
-        short_ranges,
         ranges,
         beside_scans,
         partitions,
@@ -245,6 +266,7 @@ def render(results: Json) -> dict[Path, str]:
     )
     return {
         readme: filled(readme, results, headline),
+        requests: filled(requests, results, separate_clients, short_ranges),
         page: filled(page, results, *parts),
         ROOT / "benches/figures/throughput.svg": throughput_chart(results),
         ROOT / "benches/figures/failover.svg": failover_chart(results),

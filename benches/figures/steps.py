@@ -18,6 +18,8 @@ ROUNDS = 3
 WORKLOADS = "put,get,get-eventual,one-put,transfer,scan-1000,scan-100000"
 SHORT_RANGES = ("get", "scan-10", "rank", "near-page", "far-page")
 SHORT_RANGE_WAYS = ("meridian", "meridian-unary", "etcd", "valkey-pipelined", "valkey")
+SEPARATE = ("separate-put", "separate-get", "separate-lease", "separate-eventual")
+SEPARATE_WAYS = ("meridian", "meridian-unary", "etcd", "valkey")
 FAILOVER_FLAGS = "--client rust --client etcd --jobs 3"
 # The programs of benches/clients use these rows of the keyspace `rates`.
 CLIENT_ROWS = 100_000
@@ -25,16 +27,16 @@ CLIENT_VALUE = "v" * 256
 CLIENT_PORT = 17_470
 
 
+def compare_command(client: Path | None) -> tuple[str, ...]:
+    return (str(client), "--bench") if client else (*COMPARE, "--")
+
+
 def compare(flags: str, *paths: Path, seconds: int = 2, program: Path = MERIDIAN, client: Path | None = None) -> Json:
     folder = WORK / "compare"
-    command = (str(client), "--bench") if client else (*COMPARE, "--")
+    command = compare_command(client)
     run(*command, "--seconds", str(seconds), *flags.split(), *paths, "--binary", program, "--dir", folder)
     report: Json = json.loads((folder / "results.json").read_text())
     return report
-
-
-def rates(flags: str, *paths: Path) -> Json:
-    return medians_of(compare(f"--rounds {ROUNDS} {flags}", *paths))
 
 
 def medians_of(report: Json) -> Json:
@@ -67,10 +69,32 @@ def short_ranges(program: Path = MERIDIAN, client: Path | None = None) -> Json:
     return {"facts": programs.facts(program), "is_release": is_release, "rates": found}
 
 
-def encrypted() -> Json:
+def floor(client: Path | None) -> Json:
+    rounds = json.loads(run(*compare_command(client), "--floor", "--rounds", str(ROUNDS), "--seconds", "2"))
+    return {name: statistics.median(one[name] for one in rounds) for name in rounds[0]}
+
+
+def throughput(program: Path = MERIDIAN, client: Path | None = None) -> Json:
+    """This step can run alone, so it has facts of its own."""
+
+    def rates(flags: str, *paths: Path) -> Json:
+        report = compare(f"--rounds {ROUNDS} {flags}", *paths, program=program, client=client)
+        if report["settings"]["debug_build"]:
+            raise Failure(f"{client} is not optimized")
+        return medians_of(report)
+
     with tempfile.TemporaryDirectory() as folder:
-        run(MERIDIAN, "cert", "new", Path(folder, "certs"), "localhost")
-        return rates("--only meridian --workloads put,get,get-eventual,one-put --tls", Path(folder, "certs/node"))
+        run(program, "cert", "new", Path(folder, "certs"), "localhost")
+        tls = rates("--only meridian --workloads put,get,get-eventual,one-put --tls", Path(folder, "certs/node"))
+    partitioned = "--only meridian --workloads put,get,transfer,scan-1000 --partitions"
+    return {
+        "facts": programs.facts(program),
+        "tls": tls,
+        "floor": floor(client),
+        "separate": rates(f"--only {','.join(SEPARATE_WAYS)} --workloads {','.join(SEPARATE)}"),
+        "partitions": {count: rates(f"{partitioned} {count}")["meridian"] for count in ("2", "64")},
+        "rates": rates(f"--workloads {WORKLOADS}"),
+    }
 
 
 def memory() -> Json:
@@ -139,10 +163,8 @@ def freeze_and_transfers(program: Path = MERIDIAN) -> Json:
 
 
 STEPS: dict[str, Callable[[], Json]] = {
-    "rates": partial(rates, f"--workloads {WORKLOADS}"),
+    "throughput": throughput,
     "short-ranges": short_ranges,
-    "partitions": partial(rates, "--only meridian --partitions 64 --workloads put,get,transfer,scan-1000"),
-    "tls": encrypted,
     "memory": memory,
     "large": partial(large.measure, MERIDIAN, VALKEY, large.ROWS),
     "libraries": libraries,
