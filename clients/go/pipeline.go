@@ -26,7 +26,7 @@ const (
 	// A message costs both sides as much as many requests. So while this many wait for answers, new ones are held back
 	// until they are as many, and for this time at most.
 	busyRequests, holdMax = 16, time.Millisecond
-	// An attempt that names its partition gets a quarter of the time, within these limits.
+	// A read that names its partition gets a quarter of the time, within these limits. A slow write is not sent twice.
 	routedMin, routedMax = 500 * time.Millisecond, 2500 * time.Millisecond
 )
 
@@ -40,12 +40,12 @@ const (
 // attempt is a request that waits for its answer. A call uses the same one for its retries.
 type attempt struct {
 	// The encoded Request, without id and deadline.
-	body     []byte
-	hasRoute bool
-	trace    *Trace
-	ctx      context.Context
-	deadline time.Time
-	id       uint64
+	body         []byte
+	isRoutedRead bool
+	trace        *Trace
+	ctx          context.Context
+	deadline     time.Time
+	id           uint64
 	// As the monitor counts it.
 	age time.Duration
 	// The encoded Reply, and the message in which it lies. The caller frees that.
@@ -260,7 +260,7 @@ func (l *link) take(message []byte) (_ []byte, hasMore bool) {
 		}
 		// The node gives up a little earlier than the client, so that its error arrives.
 		limit := min(left, attemptMax) * 9 / 10
-		if a.hasRoute {
+		if a.isRoutedRead {
 			// The node asks no other replica, so time must be left for an attempt without the route.
 			limit = min(limit, max(limit/4, routedMin), routedMax)
 		}

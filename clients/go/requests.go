@@ -35,13 +35,13 @@ func (c call) send(request *pb.Request, decode decoder) *Error {
 	a.ctx = c.ctx
 	a.deadline = c.deadline
 	return c.retry(func(l *link) *Error {
-		a.hasRoute = request.Route != nil
+		a.isRoutedRead = request.Route != nil && !c.isWrite
 		err := l.exchange(a)
 		if err == nil {
 			err = decode(a.answer)
 			a.message.Free()
 		}
-		if err != nil && a.hasRoute {
+		if err != nil && request.Route != nil {
 			err = errorOfReplica(err)
 			request.Route = nil
 			a.body = a.body[:request.SizeVT()]

@@ -2,6 +2,7 @@
 
 import pytest
 
+from runner.api import kv
 from runner.cluster import Cluster, eventually
 from runner.fixtures import connect
 from runner.program import put, results, step
@@ -114,3 +115,12 @@ def test_a_write_that_names_a_former_partition_is_applied_once(single, thin):
         single.run("partition", "split", "--keyspace", program.keyspace, "--at", "p")
         error = program.fails("increment", key=KEY, delta="1")
         assert (error.kind, error.outcome) == ("NOT_A_NUMBER", "not applied")
+
+
+def test_a_write_that_names_its_partition_gives_the_leader_all_its_time(single, thin):
+    """Otherwise a slow write would be sent again, over the same full links."""
+    for program in thin:
+        connect([program], single.addresses, single.keyspace())
+        wait_until_named(single, program, KEY, put(KEY))
+        first = requests_for(single, program, KEY, [put(KEY, timeoutMs=600_000)])[0]
+        assert kv.Request.FromString(first.encoded).deadline_ms > 300_000, program.language

@@ -18,7 +18,7 @@ import { SessionSlot } from './write-sessions.js';
 
 /** The most time that a node gets for one attempt. */
 const ATTEMPT_MAX_MS = 3_600_000;
-/** An attempt that names its partition gets a quarter of the time, within these limits. */
+/** A read that names its partition gets a quarter of the time, within these limits. */
 const ROUTED_MIN_MS = 500;
 const ROUTED_MAX_MS = 2500;
 /** A replica can answer so only because its node has another map than the client. */
@@ -144,7 +144,7 @@ export class Calls {
     this.#admit(bytes, isWrite);
     let hasPartition = route?.namesPartition;
     const attempt: Attempt<Reply> = (link, limitMs) => {
-      if (route?.namesPartition) return this.#askReplica(link, body, limitMs, plan, route);
+      if (route?.namesPartition) return this.#askReplica(link, body, routedLimit(limitMs, isWrite), plan, route);
       if (hasPartition) body = encode(op);
       hasPartition = false;
       return link.call(body, limitMs, plan);
@@ -228,8 +228,7 @@ export class Calls {
 
   /** Makes an attempt that names its partition. Later ones leave it to the node. */
   async #askReplica(link: Link, body: Uint8Array, limitMs: number, plan: Plan, route: Route): Promise<Reply | Failure> {
-    // The node asks no other replica, so time must be left for another attempt.
-    const result = await link.call(body, Math.min(limitMs, Math.max(limitMs / 4, ROUTED_MIN_MS), ROUTED_MAX_MS), plan);
+    const result = await link.call(body, limitMs, plan);
     if (!(result instanceof Failure) || plan.signal?.aborted) return result;
     route.fail();
     // A replica says "unknown" only because of earlier attempts, and this is the first.
@@ -292,4 +291,9 @@ export class Calls {
     this.#loggedAt = now;
     log('debug', `a call is retried after ${kind}`);
   }
+}
+
+/** The node asks no other replica, so a read leaves time for another attempt. A slow write is not sent twice. */
+function routedLimit(limitMs: number, isWrite: boolean): number {
+  return isWrite ? limitMs : Math.min(limitMs, Math.max(limitMs / 4, ROUTED_MIN_MS), ROUTED_MAX_MS);
 }

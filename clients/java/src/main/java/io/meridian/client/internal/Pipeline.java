@@ -33,7 +33,7 @@ final class Pipeline {
     private static final int MESSAGE_BYTES = 256 << 10;
     /** Room in a message for the fields around a request. */
     private static final int ENVELOPE_BYTES = 64;
-    /** An attempt that names its partition gets a quarter of the time, within these limits. */
+    /** A read that names its partition gets a quarter of the time, within these limits. */
     private static final long ROUTED_MIN = Duration.ofMillis(500).toNanos();
 
     private static final long ROUTED_MAX = Duration.ofMillis(2500).toNanos();
@@ -64,7 +64,8 @@ final class Pipeline {
         int limitMillis() {
             // The node gives up a little earlier than the client, so that its error arrives.
             long limit = Math.min(left / 10 * 9, Link.ATTEMPT_MAX);
-            if (request.hasRoute()) {
+            // A write gets all its time, because a second attempt would load full links again.
+            if (request.hasRoute() && (request.hasGet() || request.hasScan() || request.hasCount())) {
                 // The node asks no other replica, so time must be left for an attempt without the route.
                 limit = Math.min(Math.min(limit, ROUTED_MAX), Math.max(limit / 4, ROUTED_MIN));
             }
