@@ -63,7 +63,8 @@ fn large_partitions_are_split_at_once_and_not_again_before_they_have_reported() 
 #[test]
 fn a_partition_that_stays_busy_is_split_if_there_is_another_node() {
     let (state, ids) = world(3);
-    let (mut planner, three) = (SplitPlanner::new(Some(64 * MIB)), short_of_cpu());
+    let mut planner = SplitPlanner::new(Some(64 * MIB));
+    let three = short_of_cpu();
     let reported = loads(&[(ids[0], reads(30_000)), (ids[1], reads(4_000)), (ids[2], reads(11_000))]);
     assert_eq!(planner.plan(state.map(), &three, &reported, 0), [], "it may be a short peak");
     assert_eq!(planner.due(0), [ids[0]].into());
@@ -83,7 +84,8 @@ fn a_partition_that_stays_busy_is_split_if_there_is_another_node() {
 #[test]
 fn partitions_with_a_small_part_of_a_share_are_not_split() {
     let (state, ids) = world(3);
-    let (mut planner, three) = (SplitPlanner::new(Some(64 * MIB)), short_of_cpu());
+    let mut planner = SplitPlanner::new(Some(64 * MIB));
+    let three = short_of_cpu();
     // A share is 100,000 requests per second, and partitions up to two fifths of it are not split.
     let reported: Vec<_> = ids.iter().map(|id| (*id, reads(24_000))).collect();
     let mut reported = loads(&reported);
@@ -105,7 +107,8 @@ fn work_that_moving_leaders_can_spread_splits_nothing() {
     assert_eq!((even(&[], 3), even(&[], 0)), (0, 0));
 
     let (state, ids) = world(3);
-    let (mut planner, three) = (SplitPlanner::new(Some(64 * MIB)), short_of_cpu());
+    let mut planner = SplitPlanner::new(Some(64 * MIB));
+    let three = short_of_cpu();
     let reported = loads(&[(ids[0], reads(50_000)), (ids[1], reads(50_000)), (ids[2], reads(50_000))]);
     planner.plan(state.map(), &three, &reported, 0);
     assert_eq!(planner.plan(state.map(), &three, &reported, BUSY_MS), [], "each node can lead one of them");
