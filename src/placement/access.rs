@@ -13,12 +13,14 @@
 //!
 //! Invariants:
 //! * the cluster never has the secret of a token, only its SHA-256;
-//! * a range is allowed only if a single grant covers all its keys;
+//! * a range is allowed only if the user's grants together cover all its keys;
 //! * a right that this release does not know counts as none.
 
 mod roles;
+mod spans;
 
 pub use roles::{is_plain_id, leave_root_at, role_id, role_name};
+pub use spans::{joined, uncovered};
 
 use super::codec::{self, DecodeError};
 use bytes::Bytes;
@@ -95,13 +97,10 @@ impl Grant {
         }
     }
 
-    fn is_for(&self, keyspace: &str) -> bool {
+    /// Whether it gives any right on this keyspace.
+    #[must_use]
+    pub fn is_for(&self, keyspace: &str) -> bool {
         self.right() != Right::Nothing && (self.keyspace == ALL || self.keyspace == keyspace)
-    }
-
-    /// Whether this grant allows all that `other` allows.
-    fn includes(&self, other: &Self) -> bool {
-        self.right() >= other.right() && self.is_for(&other.keyspace) && self.covers(&Keys::Range(other.span()))
     }
 
     fn covers(&self, keys: &Keys<'_>) -> bool {
@@ -245,13 +244,20 @@ impl User {
     /// Whether the user has a right on these keys of a keyspace.
     #[must_use]
     pub fn may(&self, right: Right, keyspace: &str, keys: &Keys<'_>) -> bool {
-        self.all_grants().any(|grant| grant.right() >= right && grant.is_for(keyspace) && grant.covers(keys))
+        let grants = || self.all_grants().filter(|grant| grant.right() >= right && grant.is_for(keyspace));
+        // One grant nearly always decides, and that needs no sort.
+        if grants().any(|grant| grant.covers(keys)) {
+            return true;
+        }
+        let Keys::Range(range) = keys else { return false };
+        let parts = grants().map(Grant::span).filter(|span| span.overlaps(range));
+        joined(parts).iter().any(|span| span.contains_span(range))
     }
 
-    /// Whether one of the user's grants allows all that this grant allows.
+    /// Whether the user's grants allow all that this grant allows.
     #[must_use]
     pub fn includes(&self, grant: &Grant) -> bool {
-        grant.right() == Right::Nothing || self.all_grants().any(|own| own.includes(grant))
+        grant.right() == Right::Nothing || self.may(grant.right(), &grant.keyspace, &Keys::Range(grant.span()))
     }
 
     /// Whether the user administers a keyspace.

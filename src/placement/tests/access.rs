@@ -39,7 +39,7 @@ fn a_right_includes_those_before_it() {
 }
 
 #[test]
-fn a_range_must_lie_within_one_grant() {
+fn a_range_must_lie_within_the_grants() {
     let shop = user(vec![grant(Right::Read, "catalog", "eu-"), grant(Right::Write, "catalog", "eu.")]);
     for (keys, may) in [
         (Keys::One(b"eu-1"), true),
@@ -50,11 +50,13 @@ fn a_range_must_lie_within_one_grant() {
         (range("", None), false),
         (range("", Some("eu-2")), false),
         // Both grants together cover it, and neither does alone.
-        (range("eu-", Some("eu/")), false),
+        (range("eu-", Some("eu/")), true),
+        (range("eu-", Some("eu0")), false),
         (range("b", Some("a")), true),
     ] {
         assert_eq!(shop.may(Right::Read, "catalog", &keys), may, "{keys:?}");
     }
+    assert!(!shop.may(Right::Write, "catalog", &range("eu-", Some("eu/"))), "only one of them allows writing");
     assert!(!shop.may(Right::Read, "orders", &range("b", Some("a"))), "an empty range of another keyspace");
     assert_eq!(shop.grants[0].to_string(), "read catalog, keys that begin with \"eu-\"");
 }
