@@ -4060,6 +4060,71 @@ pub struct ImportEtcdReply {
     #[prost(uint64, tag = "5")]
     pub leases: u64,
 }
+/// Asks who reaches a store of etcd's API.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetEtcdAccessRequest {
+    /// The store: `_etcd` or `_etcd.NAME`.
+    #[prost(string, tag = "1")]
+    pub keyspace: ::prost::alloc::string::String,
+    /// The reply has only the ports of the node that answers.
+    #[prost(bool, tag = "2")]
+    pub only_own_ports: bool,
+}
+/// Who reaches a store of etcd's API.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct GetEtcdAccessReply {
+    /// The ports at which nodes speak etcd's API, without those of stores on which the caller has no right.
+    #[prost(message, repeated, tag = "1")]
+    pub ports: ::prost::alloc::vec::Vec<EtcdPort>,
+    /// Ids of the nodes that have not told their ports. They are out of contact, or run an older release.
+    #[prost(uint64, repeated, tag = "2")]
+    pub nodes_unknown: ::prost::alloc::vec::Vec<u64>,
+    /// The users who belong to the store or have a right on it, ordered by name. `anonymous` stands for calls without a login.
+    #[prost(message, repeated, tag = "3")]
+    pub users: ::prost::alloc::vec::Vec<EtcdStoreUser>,
+    /// The number of further users with a right on it. They belong to other stores, so only admins of everything get their names.
+    #[prost(uint64, tag = "4")]
+    pub users_hidden: u64,
+    /// Whether the cluster accepts only encrypted connections.
+    #[prost(bool, tag = "5")]
+    pub requires_tls: bool,
+    /// Logins and common names that no user has, and under which clients have lately used the default store. Only for admins of
+    /// everything.
+    #[prost(string, repeated, tag = "6")]
+    pub unknown_names: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// A port at which a node speaks etcd's API.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct EtcdPort {
+    /// Its address, such as `<https://n1:2379`.>
+    #[prost(string, tag = "1")]
+    pub url: ::prost::alloc::string::String,
+    /// The only store that it serves. Empty: the TLS name or the user chooses the store.
+    #[prost(string, tag = "2")]
+    pub keyspace: ::prost::alloc::string::String,
+    /// At this port, the TLS name `NAME.SUFFIX` chooses the store `_etcd.NAME`. Empty: no name does.
+    #[prost(string, tag = "3")]
+    pub tls_suffix: ::prost::alloc::string::String,
+}
+/// A user, as one store of etcd's API sees it.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct EtcdStoreUser {
+    /// Its name.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// The further common names of its certificates.
+    #[prost(string, repeated, tag = "2")]
+    pub common_names: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Whether its calls get this store where neither the port nor the TLS name chooses one.
+    #[prost(bool, tag = "3")]
+    pub is_own_store: bool,
+    /// Whether it has a password or a token that has not expired.
+    #[prost(bool, tag = "4")]
+    pub has_token: bool,
+    /// Its grants and the permissions of its roles on this store. The keyspace is `*` for a grant on everything.
+    #[prost(message, repeated, tag = "5")]
+    pub permissions: ::prost::alloc::vec::Vec<EtcdPermission>,
+}
 /// Asks for the stores of etcd's API.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListEtcdStoresRequest {}
@@ -5368,6 +5433,32 @@ pub mod admin_client {
                 .insert(GrpcMethod::new("meridian.v1.Admin", "ImportEtcd"));
             self.inner.unary(req, path, codec).await
         }
+        /// Tells who reaches a store of etcd's API: at which ports, as which users, and with which rights. The store need not exist.
+        /// Needs the right admin on its keyspace.
+        pub async fn get_etcd_access(
+            &mut self,
+            request: impl tonic::IntoRequest<super::GetEtcdAccessRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::GetEtcdAccessReply>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/meridian.v1.Admin/GetEtcdAccess",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("meridian.v1.Admin", "GetEtcdAccess"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Has all nodes check their files and rows now, and compare their replicas. Returns at once with the progress: repeat the
         /// same request, at any node, until all are done. Needs the right admin on everything.
         pub async fn verify_cluster(
@@ -5668,6 +5759,15 @@ pub mod admin_server {
             &self,
             request: tonic::Request<super::ImportEtcdRequest>,
         ) -> std::result::Result<tonic::Response<super::ImportEtcdReply>, tonic::Status>;
+        /// Tells who reaches a store of etcd's API: at which ports, as which users, and with which rights. The store need not exist.
+        /// Needs the right admin on its keyspace.
+        async fn get_etcd_access(
+            &self,
+            request: tonic::Request<super::GetEtcdAccessRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::GetEtcdAccessReply>,
+            tonic::Status,
+        >;
         /// Has all nodes check their files and rows now, and compare their replicas. Returns at once with the progress: repeat the
         /// same request, at any node, until all are done. Needs the right admin on everything.
         async fn verify_cluster(
@@ -7245,6 +7345,51 @@ pub mod admin_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ImportEtcdSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/meridian.v1.Admin/GetEtcdAccess" => {
+                    #[allow(non_camel_case_types)]
+                    struct GetEtcdAccessSvc<T: Admin>(pub Arc<T>);
+                    impl<
+                        T: Admin,
+                    > tonic::server::UnaryService<super::GetEtcdAccessRequest>
+                    for GetEtcdAccessSvc<T> {
+                        type Response = super::GetEtcdAccessReply;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::GetEtcdAccessRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Admin>::get_etcd_access(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = GetEtcdAccessSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

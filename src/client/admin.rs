@@ -461,6 +461,13 @@ impl Admin {
         self.call(Unary::new("Admin/ImportEtcd", request).with_timeout().repeat(Repeat::IfNotExecuted)).await
     }
 
+    /// Who reaches a store of etcd's API.
+    #[doc(hidden)]
+    pub async fn etcd_access(&self, store: &str) -> Result<v1::GetEtcdAccessReply, Error> {
+        let request = v1::GetEtcdAccessRequest { keyspace: store.to_owned(), only_own_ports: false };
+        self.call(Unary::new("Admin/GetEtcdAccess", &request).with_timeout()).await
+    }
+
     /// The keyspaces whose restore or import has not finished, or that have lost rows in a recovery.
     #[doc(hidden)]
     pub async fn incomplete_keyspaces(&self) -> Result<Vec<v1::IncompleteKeyspace>, Error> {

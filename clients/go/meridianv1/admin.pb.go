@@ -5331,6 +5331,299 @@ func (x *ImportEtcdReply) GetLeases() uint64 {
 	return 0
 }
 
+// Asks who reaches a store of etcd's API.
+type GetEtcdAccessRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The store: `_etcd` or `_etcd.NAME`.
+	Keyspace string `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
+	// The reply has only the ports of the node that answers.
+	OnlyOwnPorts  bool `protobuf:"varint,2,opt,name=only_own_ports,json=onlyOwnPorts,proto3" json:"only_own_ports,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *GetEtcdAccessRequest) Reset() {
+	*x = GetEtcdAccessRequest{}
+	mi := &file_meridian_v1_admin_proto_msgTypes[77]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GetEtcdAccessRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GetEtcdAccessRequest) ProtoMessage() {}
+
+func (x *GetEtcdAccessRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_admin_proto_msgTypes[77]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GetEtcdAccessRequest.ProtoReflect.Descriptor instead.
+func (*GetEtcdAccessRequest) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{77}
+}
+
+func (x *GetEtcdAccessRequest) GetKeyspace() string {
+	if x != nil {
+		return x.Keyspace
+	}
+	return ""
+}
+
+func (x *GetEtcdAccessRequest) GetOnlyOwnPorts() bool {
+	if x != nil {
+		return x.OnlyOwnPorts
+	}
+	return false
+}
+
+// Who reaches a store of etcd's API.
+type GetEtcdAccessReply struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The ports at which nodes speak etcd's API, without those of stores on which the caller has no right.
+	Ports []*EtcdPort `protobuf:"bytes,1,rep,name=ports,proto3" json:"ports,omitempty"`
+	// Ids of the nodes that have not told their ports. They are out of contact, or run an older release.
+	NodesUnknown []uint64 `protobuf:"varint,2,rep,packed,name=nodes_unknown,json=nodesUnknown,proto3" json:"nodes_unknown,omitempty"`
+	// The users who belong to the store or have a right on it, ordered by name. `anonymous` stands for calls without a login.
+	Users []*EtcdStoreUser `protobuf:"bytes,3,rep,name=users,proto3" json:"users,omitempty"`
+	// The number of further users with a right on it. They belong to other stores, so only admins of everything get their names.
+	UsersHidden uint64 `protobuf:"varint,4,opt,name=users_hidden,json=usersHidden,proto3" json:"users_hidden,omitempty"`
+	// Whether the cluster accepts only encrypted connections.
+	RequiresTls bool `protobuf:"varint,5,opt,name=requires_tls,json=requiresTls,proto3" json:"requires_tls,omitempty"`
+	// Logins and common names that no user has, and under which clients have lately used the default store. Only for admins of
+	// everything.
+	UnknownNames  []string `protobuf:"bytes,6,rep,name=unknown_names,json=unknownNames,proto3" json:"unknown_names,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *GetEtcdAccessReply) Reset() {
+	*x = GetEtcdAccessReply{}
+	mi := &file_meridian_v1_admin_proto_msgTypes[78]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GetEtcdAccessReply) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GetEtcdAccessReply) ProtoMessage() {}
+
+func (x *GetEtcdAccessReply) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_admin_proto_msgTypes[78]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GetEtcdAccessReply.ProtoReflect.Descriptor instead.
+func (*GetEtcdAccessReply) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{78}
+}
+
+func (x *GetEtcdAccessReply) GetPorts() []*EtcdPort {
+	if x != nil {
+		return x.Ports
+	}
+	return nil
+}
+
+func (x *GetEtcdAccessReply) GetNodesUnknown() []uint64 {
+	if x != nil {
+		return x.NodesUnknown
+	}
+	return nil
+}
+
+func (x *GetEtcdAccessReply) GetUsers() []*EtcdStoreUser {
+	if x != nil {
+		return x.Users
+	}
+	return nil
+}
+
+func (x *GetEtcdAccessReply) GetUsersHidden() uint64 {
+	if x != nil {
+		return x.UsersHidden
+	}
+	return 0
+}
+
+func (x *GetEtcdAccessReply) GetRequiresTls() bool {
+	if x != nil {
+		return x.RequiresTls
+	}
+	return false
+}
+
+func (x *GetEtcdAccessReply) GetUnknownNames() []string {
+	if x != nil {
+		return x.UnknownNames
+	}
+	return nil
+}
+
+// A port at which a node speaks etcd's API.
+type EtcdPort struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Its address, such as `https://n1:2379`.
+	Url string `protobuf:"bytes,1,opt,name=url,proto3" json:"url,omitempty"`
+	// The only store that it serves. Empty: the TLS name or the user chooses the store.
+	Keyspace string `protobuf:"bytes,2,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
+	// At this port, the TLS name `NAME.SUFFIX` chooses the store `_etcd.NAME`. Empty: no name does.
+	TlsSuffix     string `protobuf:"bytes,3,opt,name=tls_suffix,json=tlsSuffix,proto3" json:"tls_suffix,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *EtcdPort) Reset() {
+	*x = EtcdPort{}
+	mi := &file_meridian_v1_admin_proto_msgTypes[79]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *EtcdPort) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*EtcdPort) ProtoMessage() {}
+
+func (x *EtcdPort) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_admin_proto_msgTypes[79]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use EtcdPort.ProtoReflect.Descriptor instead.
+func (*EtcdPort) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{79}
+}
+
+func (x *EtcdPort) GetUrl() string {
+	if x != nil {
+		return x.Url
+	}
+	return ""
+}
+
+func (x *EtcdPort) GetKeyspace() string {
+	if x != nil {
+		return x.Keyspace
+	}
+	return ""
+}
+
+func (x *EtcdPort) GetTlsSuffix() string {
+	if x != nil {
+		return x.TlsSuffix
+	}
+	return ""
+}
+
+// A user, as one store of etcd's API sees it.
+type EtcdStoreUser struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Its name.
+	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	// The further common names of its certificates.
+	CommonNames []string `protobuf:"bytes,2,rep,name=common_names,json=commonNames,proto3" json:"common_names,omitempty"`
+	// Whether its calls get this store where neither the port nor the TLS name chooses one.
+	IsOwnStore bool `protobuf:"varint,3,opt,name=is_own_store,json=isOwnStore,proto3" json:"is_own_store,omitempty"`
+	// Whether it has a password or a token that has not expired.
+	HasToken bool `protobuf:"varint,4,opt,name=has_token,json=hasToken,proto3" json:"has_token,omitempty"`
+	// Its grants and the permissions of its roles on this store. The keyspace is `*` for a grant on everything.
+	Permissions   []*EtcdPermission `protobuf:"bytes,5,rep,name=permissions,proto3" json:"permissions,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *EtcdStoreUser) Reset() {
+	*x = EtcdStoreUser{}
+	mi := &file_meridian_v1_admin_proto_msgTypes[80]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *EtcdStoreUser) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*EtcdStoreUser) ProtoMessage() {}
+
+func (x *EtcdStoreUser) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_admin_proto_msgTypes[80]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use EtcdStoreUser.ProtoReflect.Descriptor instead.
+func (*EtcdStoreUser) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{80}
+}
+
+func (x *EtcdStoreUser) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *EtcdStoreUser) GetCommonNames() []string {
+	if x != nil {
+		return x.CommonNames
+	}
+	return nil
+}
+
+func (x *EtcdStoreUser) GetIsOwnStore() bool {
+	if x != nil {
+		return x.IsOwnStore
+	}
+	return false
+}
+
+func (x *EtcdStoreUser) GetHasToken() bool {
+	if x != nil {
+		return x.HasToken
+	}
+	return false
+}
+
+func (x *EtcdStoreUser) GetPermissions() []*EtcdPermission {
+	if x != nil {
+		return x.Permissions
+	}
+	return nil
+}
+
 // Asks for the stores of etcd's API.
 type ListEtcdStoresRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -5340,7 +5633,7 @@ type ListEtcdStoresRequest struct {
 
 func (x *ListEtcdStoresRequest) Reset() {
 	*x = ListEtcdStoresRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[77]
+	mi := &file_meridian_v1_admin_proto_msgTypes[81]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5352,7 +5645,7 @@ func (x *ListEtcdStoresRequest) String() string {
 func (*ListEtcdStoresRequest) ProtoMessage() {}
 
 func (x *ListEtcdStoresRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[77]
+	mi := &file_meridian_v1_admin_proto_msgTypes[81]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5365,7 +5658,7 @@ func (x *ListEtcdStoresRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListEtcdStoresRequest.ProtoReflect.Descriptor instead.
 func (*ListEtcdStoresRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{77}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{81}
 }
 
 // The stores of etcd's API.
@@ -5379,7 +5672,7 @@ type ListEtcdStoresReply struct {
 
 func (x *ListEtcdStoresReply) Reset() {
 	*x = ListEtcdStoresReply{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[78]
+	mi := &file_meridian_v1_admin_proto_msgTypes[82]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5391,7 +5684,7 @@ func (x *ListEtcdStoresReply) String() string {
 func (*ListEtcdStoresReply) ProtoMessage() {}
 
 func (x *ListEtcdStoresReply) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[78]
+	mi := &file_meridian_v1_admin_proto_msgTypes[82]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5404,7 +5697,7 @@ func (x *ListEtcdStoresReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListEtcdStoresReply.ProtoReflect.Descriptor instead.
 func (*ListEtcdStoresReply) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{78}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{82}
 }
 
 func (x *ListEtcdStoresReply) GetStores() []*EtcdStore {
@@ -5431,7 +5724,7 @@ type EtcdStore struct {
 
 func (x *EtcdStore) Reset() {
 	*x = EtcdStore{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[79]
+	mi := &file_meridian_v1_admin_proto_msgTypes[83]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5443,7 +5736,7 @@ func (x *EtcdStore) String() string {
 func (*EtcdStore) ProtoMessage() {}
 
 func (x *EtcdStore) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[79]
+	mi := &file_meridian_v1_admin_proto_msgTypes[83]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5456,7 +5749,7 @@ func (x *EtcdStore) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EtcdStore.ProtoReflect.Descriptor instead.
 func (*EtcdStore) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{79}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{83}
 }
 
 func (x *EtcdStore) GetKeyspace() string {
@@ -5516,7 +5809,7 @@ type EtcdFigures struct {
 
 func (x *EtcdFigures) Reset() {
 	*x = EtcdFigures{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[80]
+	mi := &file_meridian_v1_admin_proto_msgTypes[84]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5528,7 +5821,7 @@ func (x *EtcdFigures) String() string {
 func (*EtcdFigures) ProtoMessage() {}
 
 func (x *EtcdFigures) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[80]
+	mi := &file_meridian_v1_admin_proto_msgTypes[84]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5541,7 +5834,7 @@ func (x *EtcdFigures) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EtcdFigures.ProtoReflect.Descriptor instead.
 func (*EtcdFigures) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{80}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{84}
 }
 
 func (x *EtcdFigures) GetLeader() uint64 {
@@ -5631,7 +5924,7 @@ type EtcdUser struct {
 
 func (x *EtcdUser) Reset() {
 	*x = EtcdUser{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[81]
+	mi := &file_meridian_v1_admin_proto_msgTypes[85]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5643,7 +5936,7 @@ func (x *EtcdUser) String() string {
 func (*EtcdUser) ProtoMessage() {}
 
 func (x *EtcdUser) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[81]
+	mi := &file_meridian_v1_admin_proto_msgTypes[85]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5656,7 +5949,7 @@ func (x *EtcdUser) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EtcdUser.ProtoReflect.Descriptor instead.
 func (*EtcdUser) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{81}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{85}
 }
 
 func (x *EtcdUser) GetKeyspace() string {
@@ -5691,7 +5984,7 @@ type CommonNames struct {
 
 func (x *CommonNames) Reset() {
 	*x = CommonNames{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[82]
+	mi := &file_meridian_v1_admin_proto_msgTypes[86]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5703,7 +5996,7 @@ func (x *CommonNames) String() string {
 func (*CommonNames) ProtoMessage() {}
 
 func (x *CommonNames) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[82]
+	mi := &file_meridian_v1_admin_proto_msgTypes[86]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5716,7 +6009,7 @@ func (x *CommonNames) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommonNames.ProtoReflect.Descriptor instead.
 func (*CommonNames) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{82}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{86}
 }
 
 func (x *CommonNames) GetNames() []string {
@@ -5739,7 +6032,7 @@ type SetEtcdUserRequest struct {
 
 func (x *SetEtcdUserRequest) Reset() {
 	*x = SetEtcdUserRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[83]
+	mi := &file_meridian_v1_admin_proto_msgTypes[87]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5751,7 +6044,7 @@ func (x *SetEtcdUserRequest) String() string {
 func (*SetEtcdUserRequest) ProtoMessage() {}
 
 func (x *SetEtcdUserRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[83]
+	mi := &file_meridian_v1_admin_proto_msgTypes[87]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5764,7 +6057,7 @@ func (x *SetEtcdUserRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetEtcdUserRequest.ProtoReflect.Descriptor instead.
 func (*SetEtcdUserRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{83}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{87}
 }
 
 func (x *SetEtcdUserRequest) GetChange() *SetUserRequest {
@@ -5796,7 +6089,7 @@ type EtcdRole struct {
 
 func (x *EtcdRole) Reset() {
 	*x = EtcdRole{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[84]
+	mi := &file_meridian_v1_admin_proto_msgTypes[88]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5808,7 +6101,7 @@ func (x *EtcdRole) String() string {
 func (*EtcdRole) ProtoMessage() {}
 
 func (x *EtcdRole) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[84]
+	mi := &file_meridian_v1_admin_proto_msgTypes[88]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5821,7 +6114,7 @@ func (x *EtcdRole) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EtcdRole.ProtoReflect.Descriptor instead.
 func (*EtcdRole) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{84}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{88}
 }
 
 func (x *EtcdRole) GetPermissions() []*EtcdPermission {
@@ -5862,7 +6155,7 @@ type EtcdPermission struct {
 
 func (x *EtcdPermission) Reset() {
 	*x = EtcdPermission{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[85]
+	mi := &file_meridian_v1_admin_proto_msgTypes[89]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5874,7 +6167,7 @@ func (x *EtcdPermission) String() string {
 func (*EtcdPermission) ProtoMessage() {}
 
 func (x *EtcdPermission) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[85]
+	mi := &file_meridian_v1_admin_proto_msgTypes[89]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5887,7 +6180,7 @@ func (x *EtcdPermission) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EtcdPermission.ProtoReflect.Descriptor instead.
 func (*EtcdPermission) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{85}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{89}
 }
 
 func (x *EtcdPermission) GetRight() Right {
@@ -5934,7 +6227,7 @@ type SetEtcdRoleRequest struct {
 
 func (x *SetEtcdRoleRequest) Reset() {
 	*x = SetEtcdRoleRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[86]
+	mi := &file_meridian_v1_admin_proto_msgTypes[90]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5946,7 +6239,7 @@ func (x *SetEtcdRoleRequest) String() string {
 func (*SetEtcdRoleRequest) ProtoMessage() {}
 
 func (x *SetEtcdRoleRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[86]
+	mi := &file_meridian_v1_admin_proto_msgTypes[90]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5959,7 +6252,7 @@ func (x *SetEtcdRoleRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetEtcdRoleRequest.ProtoReflect.Descriptor instead.
 func (*SetEtcdRoleRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{86}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{90}
 }
 
 func (x *SetEtcdRoleRequest) GetName() string {
@@ -6004,7 +6297,7 @@ type BackupTarget struct {
 
 func (x *BackupTarget) Reset() {
 	*x = BackupTarget{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[87]
+	mi := &file_meridian_v1_admin_proto_msgTypes[91]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6016,7 +6309,7 @@ func (x *BackupTarget) String() string {
 func (*BackupTarget) ProtoMessage() {}
 
 func (x *BackupTarget) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[87]
+	mi := &file_meridian_v1_admin_proto_msgTypes[91]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6029,7 +6322,7 @@ func (x *BackupTarget) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BackupTarget.ProtoReflect.Descriptor instead.
 func (*BackupTarget) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{87}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{91}
 }
 
 func (x *BackupTarget) GetTarget() string {
@@ -6097,7 +6390,7 @@ type ReportBackupRequest struct {
 
 func (x *ReportBackupRequest) Reset() {
 	*x = ReportBackupRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[88]
+	mi := &file_meridian_v1_admin_proto_msgTypes[92]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6109,7 +6402,7 @@ func (x *ReportBackupRequest) String() string {
 func (*ReportBackupRequest) ProtoMessage() {}
 
 func (x *ReportBackupRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[88]
+	mi := &file_meridian_v1_admin_proto_msgTypes[92]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6122,7 +6415,7 @@ func (x *ReportBackupRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportBackupRequest.ProtoReflect.Descriptor instead.
 func (*ReportBackupRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{88}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{92}
 }
 
 func (x *ReportBackupRequest) GetTarget() string {
@@ -6185,7 +6478,7 @@ type ReportBackupReply struct {
 
 func (x *ReportBackupReply) Reset() {
 	*x = ReportBackupReply{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[89]
+	mi := &file_meridian_v1_admin_proto_msgTypes[93]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6197,7 +6490,7 @@ func (x *ReportBackupReply) String() string {
 func (*ReportBackupReply) ProtoMessage() {}
 
 func (x *ReportBackupReply) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[89]
+	mi := &file_meridian_v1_admin_proto_msgTypes[93]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6210,7 +6503,7 @@ func (x *ReportBackupReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportBackupReply.ProtoReflect.Descriptor instead.
 func (*ReportBackupReply) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{89}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{93}
 }
 
 func (x *ReportBackupReply) GetChanged() bool {
@@ -6235,7 +6528,7 @@ type KeyspacePart struct {
 
 func (x *KeyspacePart) Reset() {
 	*x = KeyspacePart{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[90]
+	mi := &file_meridian_v1_admin_proto_msgTypes[94]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6247,7 +6540,7 @@ func (x *KeyspacePart) String() string {
 func (*KeyspacePart) ProtoMessage() {}
 
 func (x *KeyspacePart) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[90]
+	mi := &file_meridian_v1_admin_proto_msgTypes[94]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6260,7 +6553,7 @@ func (x *KeyspacePart) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyspacePart.ProtoReflect.Descriptor instead.
 func (*KeyspacePart) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{90}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{94}
 }
 
 func (x *KeyspacePart) GetStart() []byte {
@@ -6302,7 +6595,7 @@ type IncompleteKeyspace struct {
 
 func (x *IncompleteKeyspace) Reset() {
 	*x = IncompleteKeyspace{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[91]
+	mi := &file_meridian_v1_admin_proto_msgTypes[95]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6314,7 +6607,7 @@ func (x *IncompleteKeyspace) String() string {
 func (*IncompleteKeyspace) ProtoMessage() {}
 
 func (x *IncompleteKeyspace) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[91]
+	mi := &file_meridian_v1_admin_proto_msgTypes[95]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6327,7 +6620,7 @@ func (x *IncompleteKeyspace) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use IncompleteKeyspace.ProtoReflect.Descriptor instead.
 func (*IncompleteKeyspace) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{91}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{95}
 }
 
 func (x *IncompleteKeyspace) GetName() string {
@@ -6377,7 +6670,7 @@ type ReportRestoreRequest struct {
 
 func (x *ReportRestoreRequest) Reset() {
 	*x = ReportRestoreRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[92]
+	mi := &file_meridian_v1_admin_proto_msgTypes[96]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6389,7 +6682,7 @@ func (x *ReportRestoreRequest) String() string {
 func (*ReportRestoreRequest) ProtoMessage() {}
 
 func (x *ReportRestoreRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[92]
+	mi := &file_meridian_v1_admin_proto_msgTypes[96]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6402,7 +6695,7 @@ func (x *ReportRestoreRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportRestoreRequest.ProtoReflect.Descriptor instead.
 func (*ReportRestoreRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{92}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{96}
 }
 
 func (x *ReportRestoreRequest) GetKeyspace() string {
@@ -6459,7 +6752,7 @@ type RestoreBegin struct {
 
 func (x *RestoreBegin) Reset() {
 	*x = RestoreBegin{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[93]
+	mi := &file_meridian_v1_admin_proto_msgTypes[97]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6471,7 +6764,7 @@ func (x *RestoreBegin) String() string {
 func (*RestoreBegin) ProtoMessage() {}
 
 func (x *RestoreBegin) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[93]
+	mi := &file_meridian_v1_admin_proto_msgTypes[97]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6484,7 +6777,7 @@ func (x *RestoreBegin) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestoreBegin.ProtoReflect.Descriptor instead.
 func (*RestoreBegin) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{93}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{97}
 }
 
 func (x *RestoreBegin) GetTarget() string {
@@ -6535,7 +6828,7 @@ type RestoreEnd struct {
 
 func (x *RestoreEnd) Reset() {
 	*x = RestoreEnd{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[94]
+	mi := &file_meridian_v1_admin_proto_msgTypes[98]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6547,7 +6840,7 @@ func (x *RestoreEnd) String() string {
 func (*RestoreEnd) ProtoMessage() {}
 
 func (x *RestoreEnd) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[94]
+	mi := &file_meridian_v1_admin_proto_msgTypes[98]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6560,7 +6853,7 @@ func (x *RestoreEnd) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestoreEnd.ProtoReflect.Descriptor instead.
 func (*RestoreEnd) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{94}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{98}
 }
 
 func (x *RestoreEnd) GetUnixMs() uint64 {
@@ -6588,7 +6881,7 @@ type ReportRestoreReply struct {
 
 func (x *ReportRestoreReply) Reset() {
 	*x = ReportRestoreReply{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[95]
+	mi := &file_meridian_v1_admin_proto_msgTypes[99]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6600,7 +6893,7 @@ func (x *ReportRestoreReply) String() string {
 func (*ReportRestoreReply) ProtoMessage() {}
 
 func (x *ReportRestoreReply) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[95]
+	mi := &file_meridian_v1_admin_proto_msgTypes[99]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6613,7 +6906,7 @@ func (x *ReportRestoreReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportRestoreReply.ProtoReflect.Descriptor instead.
 func (*ReportRestoreReply) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{95}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{99}
 }
 
 func (x *ReportRestoreReply) GetChanged() bool {
@@ -6636,7 +6929,7 @@ type VerifyClusterRequest struct {
 
 func (x *VerifyClusterRequest) Reset() {
 	*x = VerifyClusterRequest{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[96]
+	mi := &file_meridian_v1_admin_proto_msgTypes[100]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6648,7 +6941,7 @@ func (x *VerifyClusterRequest) String() string {
 func (*VerifyClusterRequest) ProtoMessage() {}
 
 func (x *VerifyClusterRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[96]
+	mi := &file_meridian_v1_admin_proto_msgTypes[100]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6661,7 +6954,7 @@ func (x *VerifyClusterRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VerifyClusterRequest.ProtoReflect.Descriptor instead.
 func (*VerifyClusterRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{96}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{100}
 }
 
 func (x *VerifyClusterRequest) GetRun() uint64 {
@@ -6689,7 +6982,7 @@ type VerifyClusterReply struct {
 
 func (x *VerifyClusterReply) Reset() {
 	*x = VerifyClusterReply{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[97]
+	mi := &file_meridian_v1_admin_proto_msgTypes[101]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6701,7 +6994,7 @@ func (x *VerifyClusterReply) String() string {
 func (*VerifyClusterReply) ProtoMessage() {}
 
 func (x *VerifyClusterReply) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[97]
+	mi := &file_meridian_v1_admin_proto_msgTypes[101]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6714,7 +7007,7 @@ func (x *VerifyClusterReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VerifyClusterReply.ProtoReflect.Descriptor instead.
 func (*VerifyClusterReply) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{97}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{101}
 }
 
 func (x *VerifyClusterReply) GetNodes() []*VerifiedNode {
@@ -6749,7 +7042,7 @@ type VerifiedNode struct {
 
 func (x *VerifiedNode) Reset() {
 	*x = VerifiedNode{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[98]
+	mi := &file_meridian_v1_admin_proto_msgTypes[102]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6761,7 +7054,7 @@ func (x *VerifiedNode) String() string {
 func (*VerifiedNode) ProtoMessage() {}
 
 func (x *VerifiedNode) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[98]
+	mi := &file_meridian_v1_admin_proto_msgTypes[102]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6774,7 +7067,7 @@ func (x *VerifiedNode) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VerifiedNode.ProtoReflect.Descriptor instead.
 func (*VerifiedNode) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{98}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{102}
 }
 
 func (x *VerifiedNode) GetNode() uint64 {
@@ -6848,7 +7141,7 @@ type Damage struct {
 
 func (x *Damage) Reset() {
 	*x = Damage{}
-	mi := &file_meridian_v1_admin_proto_msgTypes[99]
+	mi := &file_meridian_v1_admin_proto_msgTypes[103]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6860,7 +7153,7 @@ func (x *Damage) String() string {
 func (*Damage) ProtoMessage() {}
 
 func (x *Damage) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_admin_proto_msgTypes[99]
+	mi := &file_meridian_v1_admin_proto_msgTypes[103]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6873,7 +7166,7 @@ func (x *Damage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Damage.ProtoReflect.Descriptor instead.
 func (*Damage) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{99}
+	return file_meridian_v1_admin_proto_rawDescGZIP(), []int{103}
 }
 
 func (x *Damage) GetKind() string {
@@ -7298,7 +7591,29 @@ const file_meridian_v1_admin_proto_rawDesc = "" +
 	"\rfencing_token\x18\x02 \x01(\x06R\ffencingToken\x12\x1a\n" +
 	"\brevision\x18\x03 \x01(\x03R\brevision\x12\x12\n" +
 	"\x04keys\x18\x04 \x01(\x04R\x04keys\x12\x16\n" +
-	"\x06leases\x18\x05 \x01(\x04R\x06leases\"\x17\n" +
+	"\x06leases\x18\x05 \x01(\x04R\x06leases\"X\n" +
+	"\x14GetEtcdAccessRequest\x12\x1a\n" +
+	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\x12$\n" +
+	"\x0eonly_own_ports\x18\x02 \x01(\bR\fonlyOwnPorts\"\x83\x02\n" +
+	"\x12GetEtcdAccessReply\x12+\n" +
+	"\x05ports\x18\x01 \x03(\v2\x15.meridian.v1.EtcdPortR\x05ports\x12#\n" +
+	"\rnodes_unknown\x18\x02 \x03(\x04R\fnodesUnknown\x120\n" +
+	"\x05users\x18\x03 \x03(\v2\x1a.meridian.v1.EtcdStoreUserR\x05users\x12!\n" +
+	"\fusers_hidden\x18\x04 \x01(\x04R\vusersHidden\x12!\n" +
+	"\frequires_tls\x18\x05 \x01(\bR\vrequiresTls\x12#\n" +
+	"\runknown_names\x18\x06 \x03(\tR\funknownNames\"W\n" +
+	"\bEtcdPort\x12\x10\n" +
+	"\x03url\x18\x01 \x01(\tR\x03url\x12\x1a\n" +
+	"\bkeyspace\x18\x02 \x01(\tR\bkeyspace\x12\x1d\n" +
+	"\n" +
+	"tls_suffix\x18\x03 \x01(\tR\ttlsSuffix\"\xc4\x01\n" +
+	"\rEtcdStoreUser\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12!\n" +
+	"\fcommon_names\x18\x02 \x03(\tR\vcommonNames\x12 \n" +
+	"\fis_own_store\x18\x03 \x01(\bR\n" +
+	"isOwnStore\x12\x1b\n" +
+	"\thas_token\x18\x04 \x01(\bR\bhasToken\x12=\n" +
+	"\vpermissions\x18\x05 \x03(\v2\x1b.meridian.v1.EtcdPermissionR\vpermissions\"\x17\n" +
 	"\x15ListEtcdStoresRequest\"E\n" +
 	"\x13ListEtcdStoresReply\x12.\n" +
 	"\x06stores\x18\x01 \x03(\v2\x16.meridian.v1.EtcdStoreR\x06stores\"\x92\x01\n" +
@@ -7414,7 +7729,7 @@ const file_meridian_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"RIGHT_READ\x10\x01\x12\x0f\n" +
 	"\vRIGHT_WRITE\x10\x02\x12\x0f\n" +
-	"\vRIGHT_ADMIN\x10\x032\xb6\x16\n" +
+	"\vRIGHT_ADMIN\x10\x032\x8b\x17\n" +
 	"\x05Admin\x128\n" +
 	"\x04Init\x12\x18.meridian.v1.InitRequest\x1a\x16.meridian.v1.InitReply\x12S\n" +
 	"\rClusterStatus\x12!.meridian.v1.ClusterStatusRequest\x1a\x1f.meridian.v1.ClusterStatusReply\x12G\n" +
@@ -7453,6 +7768,7 @@ const file_meridian_v1_admin_proto_rawDesc = "" +
 	"\rReportRestore\x12!.meridian.v1.ReportRestoreRequest\x1a\x1f.meridian.v1.ReportRestoreReply\x12J\n" +
 	"\n" +
 	"ImportEtcd\x12\x1e.meridian.v1.ImportEtcdRequest\x1a\x1c.meridian.v1.ImportEtcdReply\x12S\n" +
+	"\rGetEtcdAccess\x12!.meridian.v1.GetEtcdAccessRequest\x1a\x1f.meridian.v1.GetEtcdAccessReply\x12S\n" +
 	"\rVerifyCluster\x12!.meridian.v1.VerifyClusterRequest\x1a\x1f.meridian.v1.VerifyClusterReplyBI\n" +
 	"\x0eio.meridian.v1P\x01Z5github.com/meridian-kv/meridian/clients/go/meridianv1b\x06proto3"
 
@@ -7469,7 +7785,7 @@ func file_meridian_v1_admin_proto_rawDescGZIP() []byte {
 }
 
 var file_meridian_v1_admin_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_meridian_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 103)
+var file_meridian_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 107)
 var file_meridian_v1_admin_proto_goTypes = []any{
 	(Right)(0),                       // 0: meridian.v1.Right
 	(*InitRequest)(nil),              // 1: meridian.v1.InitRequest
@@ -7549,83 +7865,87 @@ var file_meridian_v1_admin_proto_goTypes = []any{
 	(*ImportEtcdKey)(nil),            // 75: meridian.v1.ImportEtcdKey
 	(*ImportEtcdLeases)(nil),         // 76: meridian.v1.ImportEtcdLeases
 	(*ImportEtcdReply)(nil),          // 77: meridian.v1.ImportEtcdReply
-	(*ListEtcdStoresRequest)(nil),    // 78: meridian.v1.ListEtcdStoresRequest
-	(*ListEtcdStoresReply)(nil),      // 79: meridian.v1.ListEtcdStoresReply
-	(*EtcdStore)(nil),                // 80: meridian.v1.EtcdStore
-	(*EtcdFigures)(nil),              // 81: meridian.v1.EtcdFigures
-	(*EtcdUser)(nil),                 // 82: meridian.v1.EtcdUser
-	(*CommonNames)(nil),              // 83: meridian.v1.CommonNames
-	(*SetEtcdUserRequest)(nil),       // 84: meridian.v1.SetEtcdUserRequest
-	(*EtcdRole)(nil),                 // 85: meridian.v1.EtcdRole
-	(*EtcdPermission)(nil),           // 86: meridian.v1.EtcdPermission
-	(*SetEtcdRoleRequest)(nil),       // 87: meridian.v1.SetEtcdRoleRequest
-	(*BackupTarget)(nil),             // 88: meridian.v1.BackupTarget
-	(*ReportBackupRequest)(nil),      // 89: meridian.v1.ReportBackupRequest
-	(*ReportBackupReply)(nil),        // 90: meridian.v1.ReportBackupReply
-	(*KeyspacePart)(nil),             // 91: meridian.v1.KeyspacePart
-	(*IncompleteKeyspace)(nil),       // 92: meridian.v1.IncompleteKeyspace
-	(*ReportRestoreRequest)(nil),     // 93: meridian.v1.ReportRestoreRequest
-	(*RestoreBegin)(nil),             // 94: meridian.v1.RestoreBegin
-	(*RestoreEnd)(nil),               // 95: meridian.v1.RestoreEnd
-	(*ReportRestoreReply)(nil),       // 96: meridian.v1.ReportRestoreReply
-	(*VerifyClusterRequest)(nil),     // 97: meridian.v1.VerifyClusterRequest
-	(*VerifyClusterReply)(nil),       // 98: meridian.v1.VerifyClusterReply
-	(*VerifiedNode)(nil),             // 99: meridian.v1.VerifiedNode
-	(*Damage)(nil),                   // 100: meridian.v1.Damage
-	nil,                              // 101: meridian.v1.ListUsersReply.EtcdUsersEntry
-	nil,                              // 102: meridian.v1.ListUsersReply.EtcdRolesEntry
-	nil,                              // 103: meridian.v1.ImportEtcdLeases.TtlsEntry
-	(*Replica)(nil),                  // 104: meridian.v1.Replica
-	(*Node)(nil),                     // 105: meridian.v1.Node
-	(NodeStanding)(0),                // 106: meridian.v1.NodeStanding
-	(KeyKind)(0),                     // 107: meridian.v1.KeyKind
-	(Layout)(0),                      // 108: meridian.v1.Layout
-	(*Keyspace)(nil),                 // 109: meridian.v1.Keyspace
-	(*Partition)(nil),                // 110: meridian.v1.Partition
+	(*GetEtcdAccessRequest)(nil),     // 78: meridian.v1.GetEtcdAccessRequest
+	(*GetEtcdAccessReply)(nil),       // 79: meridian.v1.GetEtcdAccessReply
+	(*EtcdPort)(nil),                 // 80: meridian.v1.EtcdPort
+	(*EtcdStoreUser)(nil),            // 81: meridian.v1.EtcdStoreUser
+	(*ListEtcdStoresRequest)(nil),    // 82: meridian.v1.ListEtcdStoresRequest
+	(*ListEtcdStoresReply)(nil),      // 83: meridian.v1.ListEtcdStoresReply
+	(*EtcdStore)(nil),                // 84: meridian.v1.EtcdStore
+	(*EtcdFigures)(nil),              // 85: meridian.v1.EtcdFigures
+	(*EtcdUser)(nil),                 // 86: meridian.v1.EtcdUser
+	(*CommonNames)(nil),              // 87: meridian.v1.CommonNames
+	(*SetEtcdUserRequest)(nil),       // 88: meridian.v1.SetEtcdUserRequest
+	(*EtcdRole)(nil),                 // 89: meridian.v1.EtcdRole
+	(*EtcdPermission)(nil),           // 90: meridian.v1.EtcdPermission
+	(*SetEtcdRoleRequest)(nil),       // 91: meridian.v1.SetEtcdRoleRequest
+	(*BackupTarget)(nil),             // 92: meridian.v1.BackupTarget
+	(*ReportBackupRequest)(nil),      // 93: meridian.v1.ReportBackupRequest
+	(*ReportBackupReply)(nil),        // 94: meridian.v1.ReportBackupReply
+	(*KeyspacePart)(nil),             // 95: meridian.v1.KeyspacePart
+	(*IncompleteKeyspace)(nil),       // 96: meridian.v1.IncompleteKeyspace
+	(*ReportRestoreRequest)(nil),     // 97: meridian.v1.ReportRestoreRequest
+	(*RestoreBegin)(nil),             // 98: meridian.v1.RestoreBegin
+	(*RestoreEnd)(nil),               // 99: meridian.v1.RestoreEnd
+	(*ReportRestoreReply)(nil),       // 100: meridian.v1.ReportRestoreReply
+	(*VerifyClusterRequest)(nil),     // 101: meridian.v1.VerifyClusterRequest
+	(*VerifyClusterReply)(nil),       // 102: meridian.v1.VerifyClusterReply
+	(*VerifiedNode)(nil),             // 103: meridian.v1.VerifiedNode
+	(*Damage)(nil),                   // 104: meridian.v1.Damage
+	nil,                              // 105: meridian.v1.ListUsersReply.EtcdUsersEntry
+	nil,                              // 106: meridian.v1.ListUsersReply.EtcdRolesEntry
+	nil,                              // 107: meridian.v1.ImportEtcdLeases.TtlsEntry
+	(*Replica)(nil),                  // 108: meridian.v1.Replica
+	(*Node)(nil),                     // 109: meridian.v1.Node
+	(NodeStanding)(0),                // 110: meridian.v1.NodeStanding
+	(KeyKind)(0),                     // 111: meridian.v1.KeyKind
+	(Layout)(0),                      // 112: meridian.v1.Layout
+	(*Keyspace)(nil),                 // 113: meridian.v1.Keyspace
+	(*Partition)(nil),                // 114: meridian.v1.Partition
 }
 var file_meridian_v1_admin_proto_depIdxs = []int32{
-	104, // 0: meridian.v1.ClusterStatusReply.driver_members:type_name -> meridian.v1.Replica
-	105, // 1: meridian.v1.ClusterStatusReply.nodes:type_name -> meridian.v1.Node
-	88,  // 2: meridian.v1.ClusterStatusReply.backup_targets:type_name -> meridian.v1.BackupTarget
+	108, // 0: meridian.v1.ClusterStatusReply.driver_members:type_name -> meridian.v1.Replica
+	109, // 1: meridian.v1.ClusterStatusReply.nodes:type_name -> meridian.v1.Node
+	92,  // 2: meridian.v1.ClusterStatusReply.backup_targets:type_name -> meridian.v1.BackupTarget
 	41,  // 3: meridian.v1.ClusterStatusReply.findings:type_name -> meridian.v1.Finding
 	5,   // 4: meridian.v1.ClusterStatusReply.rebalancing:type_name -> meridian.v1.Rebalancing
 	10,  // 5: meridian.v1.RaiseFeatureLevelReply.behind:type_name -> meridian.v1.NodeFeatureLevel
 	13,  // 6: meridian.v1.ListNodesReply.nodes:type_name -> meridian.v1.NodeStatus
-	105, // 7: meridian.v1.NodeStatus.node:type_name -> meridian.v1.Node
+	109, // 7: meridian.v1.NodeStatus.node:type_name -> meridian.v1.Node
 	14,  // 8: meridian.v1.NodeStatus.memory:type_name -> meridian.v1.NodeMemory
-	106, // 9: meridian.v1.SetNodeStandingRequest.standing:type_name -> meridian.v1.NodeStanding
-	106, // 10: meridian.v1.SetNodeStandingReply.standing:type_name -> meridian.v1.NodeStanding
+	110, // 9: meridian.v1.SetNodeStandingRequest.standing:type_name -> meridian.v1.NodeStanding
+	110, // 10: meridian.v1.SetNodeStandingReply.standing:type_name -> meridian.v1.NodeStanding
 	19,  // 11: meridian.v1.SetNodeStandingReply.refused:type_name -> meridian.v1.NodeBlocker
 	19,  // 12: meridian.v1.SetNodeStandingReply.waiting:type_name -> meridian.v1.NodeBlocker
-	106, // 13: meridian.v1.ReplaceNodeReply.standing:type_name -> meridian.v1.NodeStanding
+	110, // 13: meridian.v1.ReplaceNodeReply.standing:type_name -> meridian.v1.NodeStanding
 	19,  // 14: meridian.v1.ReplaceNodeReply.refused:type_name -> meridian.v1.NodeBlocker
-	107, // 15: meridian.v1.CreateKeyspaceRequest.keys:type_name -> meridian.v1.KeyKind
-	108, // 16: meridian.v1.CreateKeyspaceRequest.layout:type_name -> meridian.v1.Layout
-	109, // 17: meridian.v1.CreateKeyspaceReply.keyspace:type_name -> meridian.v1.Keyspace
+	111, // 15: meridian.v1.CreateKeyspaceRequest.keys:type_name -> meridian.v1.KeyKind
+	112, // 16: meridian.v1.CreateKeyspaceRequest.layout:type_name -> meridian.v1.Layout
+	113, // 17: meridian.v1.CreateKeyspaceReply.keyspace:type_name -> meridian.v1.Keyspace
 	28,  // 18: meridian.v1.RecoverPartitionReply.replicas:type_name -> meridian.v1.SurveyedReplica
-	109, // 19: meridian.v1.ListKeyspacesReply.keyspaces:type_name -> meridian.v1.Keyspace
+	113, // 19: meridian.v1.ListKeyspacesReply.keyspaces:type_name -> meridian.v1.Keyspace
 	31,  // 20: meridian.v1.ListKeyspacesReply.dropped:type_name -> meridian.v1.DroppedKeyspace
-	92,  // 21: meridian.v1.ListKeyspacesReply.incomplete:type_name -> meridian.v1.IncompleteKeyspace
-	109, // 22: meridian.v1.DroppedKeyspace.keyspace:type_name -> meridian.v1.Keyspace
-	109, // 23: meridian.v1.GetKeyspaceReply.keyspace:type_name -> meridian.v1.Keyspace
-	110, // 24: meridian.v1.GetKeyspaceReply.partitions:type_name -> meridian.v1.Partition
+	96,  // 21: meridian.v1.ListKeyspacesReply.incomplete:type_name -> meridian.v1.IncompleteKeyspace
+	113, // 22: meridian.v1.DroppedKeyspace.keyspace:type_name -> meridian.v1.Keyspace
+	113, // 23: meridian.v1.GetKeyspaceReply.keyspace:type_name -> meridian.v1.Keyspace
+	114, // 24: meridian.v1.GetKeyspaceReply.partitions:type_name -> meridian.v1.Partition
 	34,  // 25: meridian.v1.GetKeyspaceReply.statuses:type_name -> meridian.v1.PartitionStatus
 	35,  // 26: meridian.v1.PartitionStatus.load:type_name -> meridian.v1.PartitionLoad
-	110, // 27: meridian.v1.ExplainPartitionReply.partition:type_name -> meridian.v1.Partition
+	114, // 27: meridian.v1.ExplainPartitionReply.partition:type_name -> meridian.v1.Partition
 	34,  // 28: meridian.v1.ExplainPartitionReply.status:type_name -> meridian.v1.PartitionStatus
 	38,  // 29: meridian.v1.ExplainPartitionReply.decisions:type_name -> meridian.v1.Decision
 	41,  // 30: meridian.v1.DiagnoseReply.findings:type_name -> meridian.v1.Finding
-	109, // 31: meridian.v1.RestoreKeyspaceReply.keyspace:type_name -> meridian.v1.Keyspace
+	113, // 31: meridian.v1.RestoreKeyspaceReply.keyspace:type_name -> meridian.v1.Keyspace
 	49,  // 32: meridian.v1.User.grants:type_name -> meridian.v1.Grant
 	50,  // 33: meridian.v1.User.tokens:type_name -> meridian.v1.UserToken
 	0,   // 34: meridian.v1.Grant.right:type_name -> meridian.v1.Right
 	48,  // 35: meridian.v1.ListUsersReply.users:type_name -> meridian.v1.User
-	101, // 36: meridian.v1.ListUsersReply.etcd_users:type_name -> meridian.v1.ListUsersReply.EtcdUsersEntry
-	102, // 37: meridian.v1.ListUsersReply.etcd_roles:type_name -> meridian.v1.ListUsersReply.EtcdRolesEntry
+	105, // 36: meridian.v1.ListUsersReply.etcd_users:type_name -> meridian.v1.ListUsersReply.EtcdUsersEntry
+	106, // 37: meridian.v1.ListUsersReply.etcd_roles:type_name -> meridian.v1.ListUsersReply.EtcdRolesEntry
 	48,  // 38: meridian.v1.SetUserRequest.user:type_name -> meridian.v1.User
-	109, // 39: meridian.v1.AlterKeyspaceReply.keyspace:type_name -> meridian.v1.Keyspace
-	109, // 40: meridian.v1.SetLeaderZonesReply.keyspace:type_name -> meridian.v1.Keyspace
-	109, // 41: meridian.v1.SetReplicasReply.keyspace:type_name -> meridian.v1.Keyspace
+	113, // 39: meridian.v1.AlterKeyspaceReply.keyspace:type_name -> meridian.v1.Keyspace
+	113, // 40: meridian.v1.SetLeaderZonesReply.keyspace:type_name -> meridian.v1.Keyspace
+	113, // 41: meridian.v1.SetReplicasReply.keyspace:type_name -> meridian.v1.Keyspace
 	65,  // 42: meridian.v1.SetQuotaReply.quota:type_name -> meridian.v1.Quota
 	65,  // 43: meridian.v1.ListQuotasReply.quotas:type_name -> meridian.v1.Quota
 	68,  // 44: meridian.v1.RecoverClusterReply.keyspaces:type_name -> meridian.v1.KeptKeyspace
@@ -7633,99 +7953,104 @@ var file_meridian_v1_admin_proto_depIdxs = []int32{
 	74,  // 46: meridian.v1.ImportEtcdRequest.batch:type_name -> meridian.v1.ImportEtcdBatch
 	75,  // 47: meridian.v1.ImportEtcdBatch.keys:type_name -> meridian.v1.ImportEtcdKey
 	76,  // 48: meridian.v1.ImportEtcdBatch.leases:type_name -> meridian.v1.ImportEtcdLeases
-	103, // 49: meridian.v1.ImportEtcdLeases.ttls:type_name -> meridian.v1.ImportEtcdLeases.TtlsEntry
-	80,  // 50: meridian.v1.ListEtcdStoresReply.stores:type_name -> meridian.v1.EtcdStore
-	81,  // 51: meridian.v1.EtcdStore.figures:type_name -> meridian.v1.EtcdFigures
-	83,  // 52: meridian.v1.EtcdUser.common_names:type_name -> meridian.v1.CommonNames
-	53,  // 53: meridian.v1.SetEtcdUserRequest.change:type_name -> meridian.v1.SetUserRequest
-	82,  // 54: meridian.v1.SetEtcdUserRequest.etcd:type_name -> meridian.v1.EtcdUser
-	86,  // 55: meridian.v1.EtcdRole.permissions:type_name -> meridian.v1.EtcdPermission
-	0,   // 56: meridian.v1.EtcdPermission.right:type_name -> meridian.v1.Right
-	85,  // 57: meridian.v1.SetEtcdRoleRequest.role:type_name -> meridian.v1.EtcdRole
-	91,  // 58: meridian.v1.IncompleteKeyspace.parts:type_name -> meridian.v1.KeyspacePart
-	91,  // 59: meridian.v1.ReportRestoreRequest.part:type_name -> meridian.v1.KeyspacePart
-	94,  // 60: meridian.v1.ReportRestoreRequest.begins:type_name -> meridian.v1.RestoreBegin
-	95,  // 61: meridian.v1.ReportRestoreRequest.ended:type_name -> meridian.v1.RestoreEnd
-	91,  // 62: meridian.v1.RestoreEnd.lost:type_name -> meridian.v1.KeyspacePart
-	99,  // 63: meridian.v1.VerifyClusterReply.nodes:type_name -> meridian.v1.VerifiedNode
-	100, // 64: meridian.v1.VerifiedNode.damage:type_name -> meridian.v1.Damage
-	82,  // 65: meridian.v1.ListUsersReply.EtcdUsersEntry.value:type_name -> meridian.v1.EtcdUser
-	85,  // 66: meridian.v1.ListUsersReply.EtcdRolesEntry.value:type_name -> meridian.v1.EtcdRole
-	1,   // 67: meridian.v1.Admin.Init:input_type -> meridian.v1.InitRequest
-	3,   // 68: meridian.v1.Admin.ClusterStatus:input_type -> meridian.v1.ClusterStatusRequest
-	11,  // 69: meridian.v1.Admin.ListNodes:input_type -> meridian.v1.ListNodesRequest
-	15,  // 70: meridian.v1.Admin.SetNodeStanding:input_type -> meridian.v1.SetNodeStandingRequest
-	17,  // 71: meridian.v1.Admin.ReplaceNode:input_type -> meridian.v1.ReplaceNodeRequest
-	8,   // 72: meridian.v1.Admin.RaiseFeatureLevel:input_type -> meridian.v1.RaiseFeatureLevelRequest
-	6,   // 73: meridian.v1.Admin.RequireTls:input_type -> meridian.v1.RequireTlsRequest
-	20,  // 74: meridian.v1.Admin.CreateKeyspace:input_type -> meridian.v1.CreateKeyspaceRequest
-	29,  // 75: meridian.v1.Admin.ListKeyspaces:input_type -> meridian.v1.ListKeyspacesRequest
-	32,  // 76: meridian.v1.Admin.GetKeyspace:input_type -> meridian.v1.GetKeyspaceRequest
-	22,  // 77: meridian.v1.Admin.SplitPartition:input_type -> meridian.v1.SplitPartitionRequest
-	24,  // 78: meridian.v1.Admin.MergePartition:input_type -> meridian.v1.MergePartitionRequest
-	26,  // 79: meridian.v1.Admin.RecoverPartition:input_type -> meridian.v1.RecoverPartitionRequest
-	36,  // 80: meridian.v1.Admin.ExplainPartition:input_type -> meridian.v1.ExplainPartitionRequest
-	39,  // 81: meridian.v1.Admin.Diagnose:input_type -> meridian.v1.DiagnoseRequest
-	51,  // 82: meridian.v1.Admin.ListUsers:input_type -> meridian.v1.ListUsersRequest
-	53,  // 83: meridian.v1.Admin.SetUser:input_type -> meridian.v1.SetUserRequest
-	42,  // 84: meridian.v1.Admin.DropKeyspace:input_type -> meridian.v1.DropKeyspaceRequest
-	46,  // 85: meridian.v1.Admin.RestoreKeyspace:input_type -> meridian.v1.RestoreKeyspaceRequest
-	44,  // 86: meridian.v1.Admin.PurgeKeyspace:input_type -> meridian.v1.PurgeKeyspaceRequest
-	55,  // 87: meridian.v1.Admin.AlterKeyspace:input_type -> meridian.v1.AlterKeyspaceRequest
-	57,  // 88: meridian.v1.Admin.SetReplicas:input_type -> meridian.v1.SetReplicasRequest
-	58,  // 89: meridian.v1.Admin.SetLeaderZones:input_type -> meridian.v1.SetLeaderZonesRequest
-	61,  // 90: meridian.v1.Admin.SetQuota:input_type -> meridian.v1.SetQuotaRequest
-	63,  // 91: meridian.v1.Admin.ListQuotas:input_type -> meridian.v1.ListQuotasRequest
-	69,  // 92: meridian.v1.Admin.AdvanceEtcd:input_type -> meridian.v1.AdvanceEtcdRequest
-	71,  // 93: meridian.v1.Admin.AdvanceEtcdStore:input_type -> meridian.v1.AdvanceEtcdStoreRequest
-	78,  // 94: meridian.v1.Admin.ListEtcdStores:input_type -> meridian.v1.ListEtcdStoresRequest
-	84,  // 95: meridian.v1.Admin.SetEtcdUser:input_type -> meridian.v1.SetEtcdUserRequest
-	87,  // 96: meridian.v1.Admin.SetEtcdRole:input_type -> meridian.v1.SetEtcdRoleRequest
-	66,  // 97: meridian.v1.Admin.RecoverCluster:input_type -> meridian.v1.RecoverClusterRequest
-	89,  // 98: meridian.v1.Admin.ReportBackup:input_type -> meridian.v1.ReportBackupRequest
-	93,  // 99: meridian.v1.Admin.ReportRestore:input_type -> meridian.v1.ReportRestoreRequest
-	72,  // 100: meridian.v1.Admin.ImportEtcd:input_type -> meridian.v1.ImportEtcdRequest
-	97,  // 101: meridian.v1.Admin.VerifyCluster:input_type -> meridian.v1.VerifyClusterRequest
-	2,   // 102: meridian.v1.Admin.Init:output_type -> meridian.v1.InitReply
-	4,   // 103: meridian.v1.Admin.ClusterStatus:output_type -> meridian.v1.ClusterStatusReply
-	12,  // 104: meridian.v1.Admin.ListNodes:output_type -> meridian.v1.ListNodesReply
-	16,  // 105: meridian.v1.Admin.SetNodeStanding:output_type -> meridian.v1.SetNodeStandingReply
-	18,  // 106: meridian.v1.Admin.ReplaceNode:output_type -> meridian.v1.ReplaceNodeReply
-	9,   // 107: meridian.v1.Admin.RaiseFeatureLevel:output_type -> meridian.v1.RaiseFeatureLevelReply
-	7,   // 108: meridian.v1.Admin.RequireTls:output_type -> meridian.v1.RequireTlsReply
-	21,  // 109: meridian.v1.Admin.CreateKeyspace:output_type -> meridian.v1.CreateKeyspaceReply
-	30,  // 110: meridian.v1.Admin.ListKeyspaces:output_type -> meridian.v1.ListKeyspacesReply
-	33,  // 111: meridian.v1.Admin.GetKeyspace:output_type -> meridian.v1.GetKeyspaceReply
-	23,  // 112: meridian.v1.Admin.SplitPartition:output_type -> meridian.v1.SplitPartitionReply
-	25,  // 113: meridian.v1.Admin.MergePartition:output_type -> meridian.v1.MergePartitionReply
-	27,  // 114: meridian.v1.Admin.RecoverPartition:output_type -> meridian.v1.RecoverPartitionReply
-	37,  // 115: meridian.v1.Admin.ExplainPartition:output_type -> meridian.v1.ExplainPartitionReply
-	40,  // 116: meridian.v1.Admin.Diagnose:output_type -> meridian.v1.DiagnoseReply
-	52,  // 117: meridian.v1.Admin.ListUsers:output_type -> meridian.v1.ListUsersReply
-	54,  // 118: meridian.v1.Admin.SetUser:output_type -> meridian.v1.SetUserReply
-	43,  // 119: meridian.v1.Admin.DropKeyspace:output_type -> meridian.v1.DropKeyspaceReply
-	47,  // 120: meridian.v1.Admin.RestoreKeyspace:output_type -> meridian.v1.RestoreKeyspaceReply
-	45,  // 121: meridian.v1.Admin.PurgeKeyspace:output_type -> meridian.v1.PurgeKeyspaceReply
-	56,  // 122: meridian.v1.Admin.AlterKeyspace:output_type -> meridian.v1.AlterKeyspaceReply
-	60,  // 123: meridian.v1.Admin.SetReplicas:output_type -> meridian.v1.SetReplicasReply
-	59,  // 124: meridian.v1.Admin.SetLeaderZones:output_type -> meridian.v1.SetLeaderZonesReply
-	62,  // 125: meridian.v1.Admin.SetQuota:output_type -> meridian.v1.SetQuotaReply
-	64,  // 126: meridian.v1.Admin.ListQuotas:output_type -> meridian.v1.ListQuotasReply
-	70,  // 127: meridian.v1.Admin.AdvanceEtcd:output_type -> meridian.v1.AdvanceEtcdReply
-	70,  // 128: meridian.v1.Admin.AdvanceEtcdStore:output_type -> meridian.v1.AdvanceEtcdReply
-	79,  // 129: meridian.v1.Admin.ListEtcdStores:output_type -> meridian.v1.ListEtcdStoresReply
-	54,  // 130: meridian.v1.Admin.SetEtcdUser:output_type -> meridian.v1.SetUserReply
-	54,  // 131: meridian.v1.Admin.SetEtcdRole:output_type -> meridian.v1.SetUserReply
-	67,  // 132: meridian.v1.Admin.RecoverCluster:output_type -> meridian.v1.RecoverClusterReply
-	90,  // 133: meridian.v1.Admin.ReportBackup:output_type -> meridian.v1.ReportBackupReply
-	96,  // 134: meridian.v1.Admin.ReportRestore:output_type -> meridian.v1.ReportRestoreReply
-	77,  // 135: meridian.v1.Admin.ImportEtcd:output_type -> meridian.v1.ImportEtcdReply
-	98,  // 136: meridian.v1.Admin.VerifyCluster:output_type -> meridian.v1.VerifyClusterReply
-	102, // [102:137] is the sub-list for method output_type
-	67,  // [67:102] is the sub-list for method input_type
-	67,  // [67:67] is the sub-list for extension type_name
-	67,  // [67:67] is the sub-list for extension extendee
-	0,   // [0:67] is the sub-list for field type_name
+	107, // 49: meridian.v1.ImportEtcdLeases.ttls:type_name -> meridian.v1.ImportEtcdLeases.TtlsEntry
+	80,  // 50: meridian.v1.GetEtcdAccessReply.ports:type_name -> meridian.v1.EtcdPort
+	81,  // 51: meridian.v1.GetEtcdAccessReply.users:type_name -> meridian.v1.EtcdStoreUser
+	90,  // 52: meridian.v1.EtcdStoreUser.permissions:type_name -> meridian.v1.EtcdPermission
+	84,  // 53: meridian.v1.ListEtcdStoresReply.stores:type_name -> meridian.v1.EtcdStore
+	85,  // 54: meridian.v1.EtcdStore.figures:type_name -> meridian.v1.EtcdFigures
+	87,  // 55: meridian.v1.EtcdUser.common_names:type_name -> meridian.v1.CommonNames
+	53,  // 56: meridian.v1.SetEtcdUserRequest.change:type_name -> meridian.v1.SetUserRequest
+	86,  // 57: meridian.v1.SetEtcdUserRequest.etcd:type_name -> meridian.v1.EtcdUser
+	90,  // 58: meridian.v1.EtcdRole.permissions:type_name -> meridian.v1.EtcdPermission
+	0,   // 59: meridian.v1.EtcdPermission.right:type_name -> meridian.v1.Right
+	89,  // 60: meridian.v1.SetEtcdRoleRequest.role:type_name -> meridian.v1.EtcdRole
+	95,  // 61: meridian.v1.IncompleteKeyspace.parts:type_name -> meridian.v1.KeyspacePart
+	95,  // 62: meridian.v1.ReportRestoreRequest.part:type_name -> meridian.v1.KeyspacePart
+	98,  // 63: meridian.v1.ReportRestoreRequest.begins:type_name -> meridian.v1.RestoreBegin
+	99,  // 64: meridian.v1.ReportRestoreRequest.ended:type_name -> meridian.v1.RestoreEnd
+	95,  // 65: meridian.v1.RestoreEnd.lost:type_name -> meridian.v1.KeyspacePart
+	103, // 66: meridian.v1.VerifyClusterReply.nodes:type_name -> meridian.v1.VerifiedNode
+	104, // 67: meridian.v1.VerifiedNode.damage:type_name -> meridian.v1.Damage
+	86,  // 68: meridian.v1.ListUsersReply.EtcdUsersEntry.value:type_name -> meridian.v1.EtcdUser
+	89,  // 69: meridian.v1.ListUsersReply.EtcdRolesEntry.value:type_name -> meridian.v1.EtcdRole
+	1,   // 70: meridian.v1.Admin.Init:input_type -> meridian.v1.InitRequest
+	3,   // 71: meridian.v1.Admin.ClusterStatus:input_type -> meridian.v1.ClusterStatusRequest
+	11,  // 72: meridian.v1.Admin.ListNodes:input_type -> meridian.v1.ListNodesRequest
+	15,  // 73: meridian.v1.Admin.SetNodeStanding:input_type -> meridian.v1.SetNodeStandingRequest
+	17,  // 74: meridian.v1.Admin.ReplaceNode:input_type -> meridian.v1.ReplaceNodeRequest
+	8,   // 75: meridian.v1.Admin.RaiseFeatureLevel:input_type -> meridian.v1.RaiseFeatureLevelRequest
+	6,   // 76: meridian.v1.Admin.RequireTls:input_type -> meridian.v1.RequireTlsRequest
+	20,  // 77: meridian.v1.Admin.CreateKeyspace:input_type -> meridian.v1.CreateKeyspaceRequest
+	29,  // 78: meridian.v1.Admin.ListKeyspaces:input_type -> meridian.v1.ListKeyspacesRequest
+	32,  // 79: meridian.v1.Admin.GetKeyspace:input_type -> meridian.v1.GetKeyspaceRequest
+	22,  // 80: meridian.v1.Admin.SplitPartition:input_type -> meridian.v1.SplitPartitionRequest
+	24,  // 81: meridian.v1.Admin.MergePartition:input_type -> meridian.v1.MergePartitionRequest
+	26,  // 82: meridian.v1.Admin.RecoverPartition:input_type -> meridian.v1.RecoverPartitionRequest
+	36,  // 83: meridian.v1.Admin.ExplainPartition:input_type -> meridian.v1.ExplainPartitionRequest
+	39,  // 84: meridian.v1.Admin.Diagnose:input_type -> meridian.v1.DiagnoseRequest
+	51,  // 85: meridian.v1.Admin.ListUsers:input_type -> meridian.v1.ListUsersRequest
+	53,  // 86: meridian.v1.Admin.SetUser:input_type -> meridian.v1.SetUserRequest
+	42,  // 87: meridian.v1.Admin.DropKeyspace:input_type -> meridian.v1.DropKeyspaceRequest
+	46,  // 88: meridian.v1.Admin.RestoreKeyspace:input_type -> meridian.v1.RestoreKeyspaceRequest
+	44,  // 89: meridian.v1.Admin.PurgeKeyspace:input_type -> meridian.v1.PurgeKeyspaceRequest
+	55,  // 90: meridian.v1.Admin.AlterKeyspace:input_type -> meridian.v1.AlterKeyspaceRequest
+	57,  // 91: meridian.v1.Admin.SetReplicas:input_type -> meridian.v1.SetReplicasRequest
+	58,  // 92: meridian.v1.Admin.SetLeaderZones:input_type -> meridian.v1.SetLeaderZonesRequest
+	61,  // 93: meridian.v1.Admin.SetQuota:input_type -> meridian.v1.SetQuotaRequest
+	63,  // 94: meridian.v1.Admin.ListQuotas:input_type -> meridian.v1.ListQuotasRequest
+	69,  // 95: meridian.v1.Admin.AdvanceEtcd:input_type -> meridian.v1.AdvanceEtcdRequest
+	71,  // 96: meridian.v1.Admin.AdvanceEtcdStore:input_type -> meridian.v1.AdvanceEtcdStoreRequest
+	82,  // 97: meridian.v1.Admin.ListEtcdStores:input_type -> meridian.v1.ListEtcdStoresRequest
+	88,  // 98: meridian.v1.Admin.SetEtcdUser:input_type -> meridian.v1.SetEtcdUserRequest
+	91,  // 99: meridian.v1.Admin.SetEtcdRole:input_type -> meridian.v1.SetEtcdRoleRequest
+	66,  // 100: meridian.v1.Admin.RecoverCluster:input_type -> meridian.v1.RecoverClusterRequest
+	93,  // 101: meridian.v1.Admin.ReportBackup:input_type -> meridian.v1.ReportBackupRequest
+	97,  // 102: meridian.v1.Admin.ReportRestore:input_type -> meridian.v1.ReportRestoreRequest
+	72,  // 103: meridian.v1.Admin.ImportEtcd:input_type -> meridian.v1.ImportEtcdRequest
+	78,  // 104: meridian.v1.Admin.GetEtcdAccess:input_type -> meridian.v1.GetEtcdAccessRequest
+	101, // 105: meridian.v1.Admin.VerifyCluster:input_type -> meridian.v1.VerifyClusterRequest
+	2,   // 106: meridian.v1.Admin.Init:output_type -> meridian.v1.InitReply
+	4,   // 107: meridian.v1.Admin.ClusterStatus:output_type -> meridian.v1.ClusterStatusReply
+	12,  // 108: meridian.v1.Admin.ListNodes:output_type -> meridian.v1.ListNodesReply
+	16,  // 109: meridian.v1.Admin.SetNodeStanding:output_type -> meridian.v1.SetNodeStandingReply
+	18,  // 110: meridian.v1.Admin.ReplaceNode:output_type -> meridian.v1.ReplaceNodeReply
+	9,   // 111: meridian.v1.Admin.RaiseFeatureLevel:output_type -> meridian.v1.RaiseFeatureLevelReply
+	7,   // 112: meridian.v1.Admin.RequireTls:output_type -> meridian.v1.RequireTlsReply
+	21,  // 113: meridian.v1.Admin.CreateKeyspace:output_type -> meridian.v1.CreateKeyspaceReply
+	30,  // 114: meridian.v1.Admin.ListKeyspaces:output_type -> meridian.v1.ListKeyspacesReply
+	33,  // 115: meridian.v1.Admin.GetKeyspace:output_type -> meridian.v1.GetKeyspaceReply
+	23,  // 116: meridian.v1.Admin.SplitPartition:output_type -> meridian.v1.SplitPartitionReply
+	25,  // 117: meridian.v1.Admin.MergePartition:output_type -> meridian.v1.MergePartitionReply
+	27,  // 118: meridian.v1.Admin.RecoverPartition:output_type -> meridian.v1.RecoverPartitionReply
+	37,  // 119: meridian.v1.Admin.ExplainPartition:output_type -> meridian.v1.ExplainPartitionReply
+	40,  // 120: meridian.v1.Admin.Diagnose:output_type -> meridian.v1.DiagnoseReply
+	52,  // 121: meridian.v1.Admin.ListUsers:output_type -> meridian.v1.ListUsersReply
+	54,  // 122: meridian.v1.Admin.SetUser:output_type -> meridian.v1.SetUserReply
+	43,  // 123: meridian.v1.Admin.DropKeyspace:output_type -> meridian.v1.DropKeyspaceReply
+	47,  // 124: meridian.v1.Admin.RestoreKeyspace:output_type -> meridian.v1.RestoreKeyspaceReply
+	45,  // 125: meridian.v1.Admin.PurgeKeyspace:output_type -> meridian.v1.PurgeKeyspaceReply
+	56,  // 126: meridian.v1.Admin.AlterKeyspace:output_type -> meridian.v1.AlterKeyspaceReply
+	60,  // 127: meridian.v1.Admin.SetReplicas:output_type -> meridian.v1.SetReplicasReply
+	59,  // 128: meridian.v1.Admin.SetLeaderZones:output_type -> meridian.v1.SetLeaderZonesReply
+	62,  // 129: meridian.v1.Admin.SetQuota:output_type -> meridian.v1.SetQuotaReply
+	64,  // 130: meridian.v1.Admin.ListQuotas:output_type -> meridian.v1.ListQuotasReply
+	70,  // 131: meridian.v1.Admin.AdvanceEtcd:output_type -> meridian.v1.AdvanceEtcdReply
+	70,  // 132: meridian.v1.Admin.AdvanceEtcdStore:output_type -> meridian.v1.AdvanceEtcdReply
+	83,  // 133: meridian.v1.Admin.ListEtcdStores:output_type -> meridian.v1.ListEtcdStoresReply
+	54,  // 134: meridian.v1.Admin.SetEtcdUser:output_type -> meridian.v1.SetUserReply
+	54,  // 135: meridian.v1.Admin.SetEtcdRole:output_type -> meridian.v1.SetUserReply
+	67,  // 136: meridian.v1.Admin.RecoverCluster:output_type -> meridian.v1.RecoverClusterReply
+	94,  // 137: meridian.v1.Admin.ReportBackup:output_type -> meridian.v1.ReportBackupReply
+	100, // 138: meridian.v1.Admin.ReportRestore:output_type -> meridian.v1.ReportRestoreReply
+	77,  // 139: meridian.v1.Admin.ImportEtcd:output_type -> meridian.v1.ImportEtcdReply
+	79,  // 140: meridian.v1.Admin.GetEtcdAccess:output_type -> meridian.v1.GetEtcdAccessReply
+	102, // 141: meridian.v1.Admin.VerifyCluster:output_type -> meridian.v1.VerifyClusterReply
+	106, // [106:142] is the sub-list for method output_type
+	70,  // [70:106] is the sub-list for method input_type
+	70,  // [70:70] is the sub-list for extension type_name
+	70,  // [70:70] is the sub-list for extension extendee
+	0,   // [0:70] is the sub-list for field type_name
 }
 
 func init() { file_meridian_v1_admin_proto_init() }
@@ -7741,14 +8066,14 @@ func file_meridian_v1_admin_proto_init() {
 	file_meridian_v1_admin_proto_msgTypes[33].OneofWrappers = []any{}
 	file_meridian_v1_admin_proto_msgTypes[54].OneofWrappers = []any{}
 	file_meridian_v1_admin_proto_msgTypes[60].OneofWrappers = []any{}
-	file_meridian_v1_admin_proto_msgTypes[88].OneofWrappers = []any{}
+	file_meridian_v1_admin_proto_msgTypes[92].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_meridian_v1_admin_proto_rawDesc), len(file_meridian_v1_admin_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   103,
+			NumMessages:   107,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

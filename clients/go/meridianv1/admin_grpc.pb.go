@@ -55,6 +55,7 @@ const (
 	Admin_ReportBackup_FullMethodName      = "/meridian.v1.Admin/ReportBackup"
 	Admin_ReportRestore_FullMethodName     = "/meridian.v1.Admin/ReportRestore"
 	Admin_ImportEtcd_FullMethodName        = "/meridian.v1.Admin/ImportEtcd"
+	Admin_GetEtcdAccess_FullMethodName     = "/meridian.v1.Admin/GetEtcdAccess"
 	Admin_VerifyCluster_FullMethodName     = "/meridian.v1.Admin/VerifyCluster"
 )
 
@@ -156,6 +157,9 @@ type AdminClient interface {
 	ReportRestore(ctx context.Context, in *ReportRestoreRequest, opts ...grpc.CallOption) (*ReportRestoreReply, error)
 	// One step of `meridian etcd import`. Needs the right admin on the keyspace of the store, and feature level 5.
 	ImportEtcd(ctx context.Context, in *ImportEtcdRequest, opts ...grpc.CallOption) (*ImportEtcdReply, error)
+	// Tells who reaches a store of etcd's API: at which ports, as which users, and with which rights. The store need not exist.
+	// Needs the right admin on its keyspace.
+	GetEtcdAccess(ctx context.Context, in *GetEtcdAccessRequest, opts ...grpc.CallOption) (*GetEtcdAccessReply, error)
 	// Has all nodes check their files and rows now, and compare their replicas. Returns at once with the progress: repeat the
 	// same request, at any node, until all are done. Needs the right admin on everything.
 	VerifyCluster(ctx context.Context, in *VerifyClusterRequest, opts ...grpc.CallOption) (*VerifyClusterReply, error)
@@ -509,6 +513,16 @@ func (c *adminClient) ImportEtcd(ctx context.Context, in *ImportEtcdRequest, opt
 	return out, nil
 }
 
+func (c *adminClient) GetEtcdAccess(ctx context.Context, in *GetEtcdAccessRequest, opts ...grpc.CallOption) (*GetEtcdAccessReply, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(GetEtcdAccessReply)
+	err := c.cc.Invoke(ctx, Admin_GetEtcdAccess_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *adminClient) VerifyCluster(ctx context.Context, in *VerifyClusterRequest, opts ...grpc.CallOption) (*VerifyClusterReply, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(VerifyClusterReply)
@@ -617,6 +631,9 @@ type AdminServer interface {
 	ReportRestore(context.Context, *ReportRestoreRequest) (*ReportRestoreReply, error)
 	// One step of `meridian etcd import`. Needs the right admin on the keyspace of the store, and feature level 5.
 	ImportEtcd(context.Context, *ImportEtcdRequest) (*ImportEtcdReply, error)
+	// Tells who reaches a store of etcd's API: at which ports, as which users, and with which rights. The store need not exist.
+	// Needs the right admin on its keyspace.
+	GetEtcdAccess(context.Context, *GetEtcdAccessRequest) (*GetEtcdAccessReply, error)
 	// Has all nodes check their files and rows now, and compare their replicas. Returns at once with the progress: repeat the
 	// same request, at any node, until all are done. Needs the right admin on everything.
 	VerifyCluster(context.Context, *VerifyClusterRequest) (*VerifyClusterReply, error)
@@ -731,6 +748,9 @@ func (UnimplementedAdminServer) ReportRestore(context.Context, *ReportRestoreReq
 }
 func (UnimplementedAdminServer) ImportEtcd(context.Context, *ImportEtcdRequest) (*ImportEtcdReply, error) {
 	return nil, status.Error(codes.Unimplemented, "method ImportEtcd not implemented")
+}
+func (UnimplementedAdminServer) GetEtcdAccess(context.Context, *GetEtcdAccessRequest) (*GetEtcdAccessReply, error) {
+	return nil, status.Error(codes.Unimplemented, "method GetEtcdAccess not implemented")
 }
 func (UnimplementedAdminServer) VerifyCluster(context.Context, *VerifyClusterRequest) (*VerifyClusterReply, error) {
 	return nil, status.Error(codes.Unimplemented, "method VerifyCluster not implemented")
@@ -1368,6 +1388,24 @@ func _Admin_ImportEtcd_Handler(srv interface{}, ctx context.Context, dec func(in
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Admin_GetEtcdAccess_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(GetEtcdAccessRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServer).GetEtcdAccess(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Admin_GetEtcdAccess_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServer).GetEtcdAccess(ctx, req.(*GetEtcdAccessRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Admin_VerifyCluster_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(VerifyClusterRequest)
 	if err := dec(in); err != nil {
@@ -1528,6 +1566,10 @@ var Admin_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "ImportEtcd",
 			Handler:    _Admin_ImportEtcd_Handler,
+		},
+		{
+			MethodName: "GetEtcdAccess",
+			Handler:    _Admin_GetEtcdAccess_Handler,
 		},
 		{
 			MethodName: "VerifyCluster",

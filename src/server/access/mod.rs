@@ -26,6 +26,7 @@
 
 pub(crate) mod encryption;
 mod etcd;
+pub(crate) mod etcd_ports;
 pub(crate) mod needs;
 pub(crate) mod openness;
 

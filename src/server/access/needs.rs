@@ -43,6 +43,7 @@ pub(crate) fn need_of(path: &str) -> Option<Need> {
             "RequireTls" | "ListUsers" | "SetUser" | "SetQuota" | "RecoverCluster" => Need::Everything,
             "ListEtcdStores" | "ReportBackup" => Need::User,
             "AdvanceEtcdStore" | "ImportEtcd" | "ReportRestore" | "SetLeaderZones" => Need::SomeAdmin,
+            "GetEtcdAccess" => Need::SomeAdmin,
             "SetEtcdUser" | "SetEtcdRole" => Need::Everything,
             "Init" => Need::Certificate,
             _ => return None,

@@ -6,6 +6,7 @@ pub(crate) mod alter;
 pub(crate) mod backups;
 mod create;
 mod crossings;
+mod etcd_stores;
 pub(crate) mod explain;
 pub(crate) mod findings;
 mod imports;
@@ -496,14 +497,6 @@ impl AdminService {
         self.0.change(&sender, keyspace, &what, Ending::by(deadline), advance).await
     }
 
-    async fn list_etcd_stores(
-        &self,
-        request: Request<v1::ListEtcdStoresRequest>,
-    ) -> Result<Response<v1::ListEtcdStoresReply>, Status> {
-        let (sender, running) = (Sender::of(&request), respond(self.0.running())?.into_inner());
-        respond(Ok(v1::ListEtcdStoresReply { stores: running.responder.etcd().list(&|name| sender.sees(name)).await }))
-    }
-
     async fn set_etcd_role(
         &self,
         request: Request<v1::SetEtcdRoleRequest>,
@@ -587,6 +580,7 @@ impl Admin for AdminService {
         advance_etcd(v1::AdvanceEtcdRequest) -> v1::AdvanceEtcdReply,
         advance_etcd_store(v1::AdvanceEtcdStoreRequest) -> v1::AdvanceEtcdReply,
         list_etcd_stores(v1::ListEtcdStoresRequest) -> v1::ListEtcdStoresReply,
+        get_etcd_access(v1::GetEtcdAccessRequest) -> v1::GetEtcdAccessReply,
         set_etcd_user(v1::SetEtcdUserRequest) -> v1::SetUserReply,
         set_etcd_role(v1::SetEtcdRoleRequest) -> v1::SetUserReply,
         list_quotas(v1::ListQuotasRequest) -> v1::ListQuotasReply,

@@ -1,7 +1,8 @@
 //! The service `Auth`: logging in, and etcd's users and roles as those of Meridian.
 //!
 //! A new user gets the store of the call, and so does a new role. The names of users belong to the whole cluster, because a
-//! certificate names only a user. So only its administrators manage them: a tenant could take the name of another.
+//! certificate names only a user. The cluster's administrators manage all users, and the root of a store manages
+//! [its own](super::store_root).
 
 use super::{
     auth_changes::{Scope, ZERO},
@@ -36,6 +37,7 @@ pub(super) async fn answer(call: &Admitted, message: Bytes) -> Result<Bytes, Fau
     let scope = Scope::of(&map, &call.etcd.name);
     let users = scope.users;
     let me = call.sender.user();
+    let is_store_root = !call.sender.administers(ALL) && me.is_some_and(|me| scope.has_root(me));
     let check_admin_unless = |is_own: bool| match is_own {
         true => Ok(()),
         false => call.process.check_admin(&call.sender, ALL).map_err(|error| rights::refusal(&call.sender, error)),
@@ -49,20 +51,22 @@ pub(super) async fn answer(call: &Admitted, message: Bytes) -> Result<Bytes, Fau
         }
         Method::UserGet => {
             let pb::NameRequest { name } = decode(message)?;
-            check_admin_unless(me == Some(&name))?;
+            let is_managed = is_store_root && scope.check_root_may(call.method, &name).is_ok();
+            check_admin_unless(is_managed || me == Some(&name))?;
             framed(&pb::RolesResponse { header, roles: scope.roles_of(scope.user(&name)?) })
         }
         Method::RoleGet => {
             let pb::RoleRequest { role } = decode(message)?;
             let account = me.and_then(|me| users.account(me));
-            check_admin_unless(account.is_some_and(|me| scope.roles_of(&me.user).contains(&role)))?;
+            check_admin_unless(is_store_root || account.is_some_and(|me| scope.roles_of(&me.user).contains(&role)))?;
             framed(&pb::PermissionsResponse { header, perm: permissions_of(&scope, &role)? })
         }
         method => {
-            check_admin_unless(false)?;
+            check_admin_unless(is_store_root)?;
             match method {
                 Method::UserList => {
-                    let names = users.accounts().map(|account| account.name.clone()).filter(|name| name != ANONYMOUS);
+                    let shown = users.accounts().filter(|account| !is_store_root || scope.owns(account));
+                    let names = shown.map(|account| account.name.clone()).filter(|name| name != ANONYMOUS);
                     framed(&pb::UsersResponse { header, users: names.collect() })
                 }
                 Method::RoleList => framed(&pb::RolesResponse { header, roles: scope.role_names() }),
@@ -71,7 +75,10 @@ pub(super) async fn answer(call: &Admitted, message: Bytes) -> Result<Bytes, Fau
                     return Err(Fault::unimplemented(why));
                 }
                 Method::AuthEnable => framed(&pb::HeaderResponse { header }),
-                _ => change(call, users, message).await.map(|()| framed(&pb::HeaderResponse { header }))?,
+                _ => {
+                    change(call, users, message, is_store_root).await?;
+                    framed(&pb::HeaderResponse { header })
+                }
             }
         }
     })
@@ -115,12 +122,13 @@ async fn may_go_on_without_token(call: &Admitted, users: &Users, name: &str) -> 
 }
 
 /// Changes a user or a role. If another change comes between reading and writing the record, it begins again, until the deadline.
-async fn change(call: &Admitted, users: &Users, message: Bytes) -> Result<(), Fault> {
+async fn change(call: &Admitted, users: &Users, message: Bytes, is_store_root: bool) -> Result<(), Fault> {
     let method = call.method;
     let store = &*call.etcd.name;
     let deadline = Instant::now() + call.patience;
     let pb::NameRequest { name } = decode(message.clone())?;
-    if locks_root_out(call, &name, message.clone())? {
+    let is_root = is_store_root || call.sender.user().is_some_and(|me| me == ROOT_USER);
+    if is_root && locks_root_out(method, &name, message.clone())? {
         return Err(Fault::INVALID_AUTH);
     }
     let password = new_password(call, method, users, message.clone()).await?;
@@ -128,6 +136,12 @@ async fn change(call: &Admitted, users: &Users, message: Bytes) -> Result<(), Fa
     let changed = loop {
         let map = routing.map();
         let scope = Scope::of(&map, store);
+        // The command names the version of the record that is checked here.
+        if is_store_root && let Err(fault) = scope.check_root_may(method, &name) {
+            let refusal = Error::of_kind(ErrorKind::PermissionDenied, format!("{} {name:?}: {fault}", method.label()));
+            call.process.audit.refusal(call.sender.who(), &refusal);
+            return Err(fault);
+        }
         let changed = match method {
             Method::RoleAdd | Method::RoleDelete | Method::RoleGrantPermission | Method::RoleRevokePermission => {
                 Box::pin(users::set_role(&call.process, scope.change_role(method, message.clone())?, deadline)).await
@@ -157,12 +171,9 @@ fn is_conflict(error: &Error) -> bool {
     error.kind() == ErrorKind::InvalidField && error.field == Field::Was.as_str()
 }
 
-/// Whether the user `root` would delete itself or its role. Another administrator may do that, and stays in charge.
-fn locks_root_out(call: &Admitted, name: &str, message: Bytes) -> Result<bool, Fault> {
-    if call.sender.user().is_none_or(|me| me != ROOT_USER) {
-        return Ok(false);
-    }
-    Ok(match call.method {
+/// Whether a call deletes the user `root` or its role. Only another administrator of the cluster may do that, who stays in charge.
+fn locks_root_out(method: Method, name: &str, message: Bytes) -> Result<bool, Fault> {
+    Ok(match method {
         Method::UserDelete => name == ROOT_USER,
         Method::RoleDelete => name == ROOT_ROLE,
         Method::UserRevokeRole => name == ROOT_USER && decode::<pb::GrantRoleRequest>(message)?.role == ROOT_ROLE,

@@ -29,7 +29,7 @@ pub(super) struct Scope<'a> {
     pub(super) users: &'a Users,
     pub(super) store: &'a str,
     /// Whether records can name the store of a role.
-    has_own_roles: bool,
+    pub(super) has_own_roles: bool,
 }
 
 impl<'a> Scope<'a> {

@@ -99,6 +99,9 @@ impl Admitted {
             Box::pin(etcd.check_leader(deadline)).await?;
         }
         let is_write = matches!(call.request, Request::Write(_));
+        if !is_write && self.creates_default_store() {
+            Box::pin(self.check_no_store_is_stranded()).await?;
+        }
         let successor = self.successor_of(&self.sender)?;
         let sender = successor.as_ref().unwrap_or(&self.sender);
         rights::check(&self.process, etcd, sender, &call.request, deadline).await?;

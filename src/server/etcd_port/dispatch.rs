@@ -44,6 +44,9 @@ pub(super) async fn answer(call: &Admitted, message: Bytes) -> Result<Bytes, Fau
 /// Answers with a stream. The replies have no prefix. The stream ends with an error when the node stops.
 pub(super) async fn stream(call: Admitted, mut requests: Messages) -> Result<Messages, Fault> {
     let (closing, lifecycle) = (call.process.lifecycle.reached(Stage::Closing), call.process.lifecycle.clone());
+    if call.creates_default_store() {
+        Box::pin(call.check_no_store_is_stranded()).await?;
+    }
     let call = Arc::new(call);
     let replies = match call.method {
         Method::Watch => encoded(Box::pin(call.watch(requests.map(|message| decode(message?)).boxed())).await?),

@@ -6,6 +6,8 @@
 //! | `calls` | one call, as a message and its answer in protobuf |
 //! | `streams` | watches; how open streams follow changes of their sender |
 //! | `auth`, `auth_changes` | the service `Auth`: logging in, users and roles |
+//! | `store_root` | which of them the root of a store manages |
+//! | `stranded` | when a read must not create the default store |
 //! | `elections` | the services `Lock` and `Election` |
 //! | `range_stream` | a range in pages |
 //! | `dispatch` | which of these answers a method |
@@ -27,6 +29,8 @@ mod metrics_page;
 mod probes;
 mod range_stream;
 mod rights;
+mod store_root;
+mod stranded;
 mod streams;
 
 pub(crate) use listener::serve;

@@ -17,7 +17,7 @@ use meridian_base::{
     error::{Error, ErrorKind},
     key::Span,
 };
-use meridian_etcd::{Action, Fault, Method, Request, pb, span_of};
+use meridian_etcd::{Fault, Method, Request, pb, span_of};
 use meridian_node::Demand;
 use meridian_placement::access::Right;
 use meridian_service::etcd::{Etcd, Reach};
@@ -58,14 +58,15 @@ pub(super) fn user_of(certificate: &[u8]) -> Option<Proof> {
 
 /// Checks that the sender may call a method at its store. Most methods need a right on some of its keys.
 pub(super) fn admit(process: &Process, client: &Client, method: Method, sender: &Sender) -> Result<(), Fault> {
-    use Method::{Alarm, AuthStatus, LeaseGrant, LeaseKeepAlive, MemberList, RoleGet, Status, UserGet};
+    use Method::{Alarm, AuthStatus, MemberList, RoleGet, Status, UserGet};
     let store = client.store_of(sender);
     let checked = match method {
         // Clients ask this to find out whether they must log in.
         AuthStatus if sender.is_anonymous() => Ok(()),
         // These tell a user only about itself.
         AuthStatus | UserGet | RoleGet => process.check_accepted(sender),
-        Status | MemberList | Alarm | LeaseGrant | LeaseKeepAlive if sender.is_tenant_of(store) => Ok(()),
+        Status | MemberList | Alarm if sender.is_tenant_of(store) => Ok(()),
+        _ if method.names().0 == "Lease" && sender.is_tenant_of(store) => Ok(()),
         _ => process.check_sees(sender, store),
     };
     checked.map_err(|error| refusal(sender, error))
@@ -81,7 +82,14 @@ pub(super) async fn admits_unknown_name(
     name: &str,
     deadline: Instant,
 ) -> Result<bool, Fault> {
-    if client.store.is_some() || !store.node.routing().look().users().have_named_stores() {
+    if client.store.is_some() {
+        return Ok(true);
+    }
+    if !store.node.routing().look().users().have_named_stores() {
+        // An import must not give this name to a user of its own store.
+        if store.node.routing().look().policies().incomplete().any(|(_, mark)| mark.import.is_some()) {
+            store.node.note_unknown_etcd_name(name);
+        }
         return Ok(true);
     }
     let is_in_use = Box::pin(store.is_in_use(deadline)).await?;
@@ -157,12 +165,9 @@ pub(super) async fn check(
     Ok(())
 }
 
-/// Whether a tenant of the store needs no permission for a request, as in etcd. A renewal still needs one on the keys of its lease.
+/// Whether a tenant of the store needs no permission for a request, as in etcd. The keys of a lease still need one.
 const fn is_for_tenants(request: &Request) -> bool {
-    matches!(
-        request,
-        Request::Members | Request::Status | Request::Alarms | Request::Write(Action::Grant(_) | Action::Renew(_))
-    )
+    matches!(request, Request::Members | Request::Status | Request::Alarms) || request.is_about_leases()
 }
 
 async fn keys_of_lease(etcd: &Etcd, id: i64, deadline: Instant) -> Result<Vec<Bytes>, Fault> {

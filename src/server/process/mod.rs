@@ -335,7 +335,7 @@ impl Process {
     }
 
     /// The addresses at which clients reach etcd's API on this node, by their stores. Of two ports for one store, the first counts.
-    fn etcd_urls(&self) -> std::collections::BTreeMap<Option<String>, String> {
+    pub(crate) fn etcd_urls(&self) -> std::collections::BTreeMap<Option<String>, String> {
         let scheme = if self.security.certificates().is_some() { "https" } else { "http" };
         let url = |index: usize, address: std::net::SocketAddr| {
             let has_same_host = address.ip().is_unspecified() || address.ip() == self.config.listen.ip();

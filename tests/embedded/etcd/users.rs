@@ -612,3 +612,65 @@ async fn a_mistyped_certificate_gets_no_empty_default_store() {
     encrypted(&closed, None).await.read(range("k", "")).await.unwrap();
     is(mistyped.put("k", "", 0).await, &Fault::DENIED);
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_root_of_a_store_manages_its_users_and_roles_and_no_others() {
+    let _time = virtual_time();
+    let stores = Stores::start(0).await;
+    let Stores { a, b, client, .. } = &stores;
+    let root = a.add_user("root-a").await;
+    is(root.send(Method::RoleAdd, named("app")).await, &Fault::DENIED);
+    a.role(Method::UserGrantRole, "root-a", "root").await.unwrap();
+    let of_b = b.set_up("of-b", "k").await;
+    let of_a = root.set_up("of-a", "k").await;
+    assert_eq!([stores.writes(&of_a, "k").await, stores.writes(&of_b, "k").await], [[true, false], [false, true]]);
+    assert_eq!(root.roles_of("of-a").await, ["app"]);
+    is(of_a.send(Method::UserList, pb::Empty {}).await, &Fault::DENIED);
+
+    // Each of these users belongs to another store, or has a right or a role outside of this one.
+    stores.user("admin", &[(Right::Admin, "*", "")]).await;
+    stores.user("shop", &[(Right::Write, A, ""), (Right::Read, "default", "")]).await;
+    set(client, "shop", |etcd| etcd.keyspace = A.into()).await.unwrap();
+    a.add_user("guest").await;
+    b.send(Method::RoleAdd, named("empty")).await.unwrap();
+    b.role(Method::UserGrantRole, "guest", "empty").await.unwrap();
+    for other in ["of-b", "admin", "shop", "guest"] {
+        let password = pb::AuthenticateRequest { name: other.into(), password: "stolen".into() };
+        is(root.send(Method::UserChangePassword, password).await, &Fault::DENIED);
+        is(root.send(Method::UserDelete, named(other)).await, &Fault::DENIED);
+        is(root.send(Method::UserGet, named(other)).await, &Fault::DENIED);
+        is(root.role(Method::UserGrantRole, other, "app").await, &Fault::DENIED);
+        is(root.send(Method::UserAdd, named(other)).await, &Fault::USER_EXISTS);
+    }
+    assert_eq!(root.call::<pb::UsersResponse>(Method::UserList, pb::Empty {}).await.unwrap().users, ["of-a", "root-a"]);
+    is(root.send(Method::RoleDelete, named("empty")).await, &Fault::ROLE_NOT_FOUND);
+    is(root.role(Method::UserGrantRole, "of-a", "_etcd.b/root").await, &Fault::ROLE_NOT_FOUND);
+    is(root.at(b).send(Method::RoleDelete, named("app")).await, &Fault::DENIED);
+    // Another right on `b` does not make it the root there.
+    b.role(Method::UserGrantRole, "root-a", "app").await.unwrap();
+    is(root.at(b).send(Method::RoleDelete, named("app")).await, &Fault::DENIED);
+    root.send(Method::RoleDelete, named("app")).await.unwrap();
+    root.send(Method::UserDelete, named("of-a")).await.unwrap();
+    assert_eq!(stores.writes(&of_b, "k").await, [false, true]);
+
+    let tenant = Client::builder(stores.cluster.dev.addresses()).token(&root.headers[0].1).connect().await.unwrap();
+    let access = tenant.admin().etcd_access(A).await.unwrap();
+    assert_eq!(Vec::from_iter(access.users.iter().map(|user| &user.name)), ["anonymous", "guest", "root-a", "shop"]);
+    assert_eq!(access.users_hidden, 1);
+    assert_eq!(tenant.admin().etcd_access(B).await.unwrap_err().kind(), ErrorKind::PermissionDenied);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_root_of_a_store_leaves_room_for_the_users_of_others() {
+    let _time = virtual_time();
+    let stores = Stores::start(0).await;
+    let root = stores.a.add_user("root").await;
+    stores.a.role(Method::UserGrantRole, "root", "root").await.unwrap();
+    let options = Some(pb::password_request::Options { no_password: true });
+    let user = |number: u32| pb::PasswordRequest { name: format!("u{number}"), options, ..Default::default() };
+    for number in 1..250 {
+        root.send(Method::UserAdd, user(number)).await.unwrap();
+    }
+    assert_eq!(root.send(Method::UserAdd, user(250)).await.unwrap_err().code(), Code::ResourceExhausted);
+    stores.a.send(Method::UserAdd, user(250)).await.unwrap();
+}

@@ -768,6 +768,58 @@ class ImportEtcdReply:
 
 
 @dataclass(frozen=True)
+class GetEtcdAccessReply:
+    """Who reaches a store of etcd's API."""
+
+    #: The ports at which nodes speak etcd's API, without those of stores on which the caller has no
+    #: right.
+    ports: list[EtcdPort]
+    #: Ids of the nodes that have not told their ports. They are out of contact, or run an older
+    #: release.
+    nodes_unknown: list[int]
+    #: The users who belong to the store or have a right on it, ordered by name. `anonymous` stands
+    #: for calls without a login.
+    users: list[EtcdStoreUser]
+    #: The number of further users with a right on it. They belong to other stores, so only admins
+    #: of everything get their names.
+    users_hidden: int
+    #: Whether the cluster accepts only encrypted connections.
+    requires_tls: bool
+    #: Logins and common names that no user has, and under which clients have lately used the
+    #: default store. Only for admins of everything.
+    unknown_names: list[str]
+
+
+@dataclass(frozen=True)
+class EtcdPort:
+    """A port at which a node speaks etcd's API."""
+
+    #: Its address, such as `https://n1:2379`.
+    url: str
+    #: The only store that it serves. Empty: the TLS name or the user chooses the store.
+    keyspace: str
+    #: At this port, the TLS name `NAME.SUFFIX` chooses the store `_etcd.NAME`. Empty: no name does.
+    tls_suffix: str
+
+
+@dataclass(frozen=True)
+class EtcdStoreUser:
+    """A user, as one store of etcd's API sees it."""
+
+    #: Its name.
+    name: str
+    #: The further common names of its certificates.
+    common_names: list[str]
+    #: Whether its calls get this store where neither the port nor the TLS name chooses one.
+    is_own_store: bool
+    #: Whether it has a password or a token that has not expired.
+    has_token: bool
+    #: Its grants and the permissions of its roles on this store. The keyspace is `*` for a grant on
+    #: everything.
+    permissions: list[EtcdPermission]
+
+
+@dataclass(frozen=True)
 class ListEtcdStoresReply:
     """The stores of etcd's API."""
 
