@@ -1,5 +1,6 @@
 //! `meridian etcd`: what etcd's own tools cannot do with the stores behind etcd's API.
 
+mod access;
 mod import;
 pub(crate) mod snapshot;
 
@@ -9,6 +10,7 @@ use crate::{
     output::{Output, partition_table::size},
     remote::Remote,
 };
+use access::Access;
 use clap::Subcommand;
 use meridian_proto::v1;
 use meridian_server::{ETCD_KEYSPACE, etcd_keyspace, etcd_store_json};
@@ -21,6 +23,12 @@ pub enum Command {
     List,
     /// Copy a running etcd into a store, with its revisions, leases, users and roles
     Import(Box<import::Import>),
+    /// Show who reaches a store: as which user, with which rights, and at which endpoints
+    Access {
+        /// The store, such as `events` for the keyspace _etcd.events
+        #[arg(long, value_name = "NAME", default_value = ETCD_KEYSPACE)]
+        store: String,
+    },
     /// Raise the revision, so that clients of another etcd read all keys again; earlier revisions are compacted
     Advance {
         /// The lowest revision that the store is to have; choose one above that of the other etcd
@@ -40,6 +48,7 @@ pub async fn run(command: &Command, options: &Options, output: &mut Output) -> R
     match command {
         Command::List => list(&Remote::connect(options).await?.admin().etcd_stores().await?, output),
         Command::Import(args) => Box::pin(import::run(args, keyspace_of(&args.store, options)?, options, output)).await,
+        Command::Access { store } => show_access(keyspace_of(store, options)?, options, output).await,
         Command::Advance { revision, store } => {
             advance(*revision, &keyspace_of(store, options)?, options, output).await
         }
@@ -54,6 +63,20 @@ fn keyspace_of(store: &str, options: &Options) -> Result<String, Failure> {
         return Err(Failure::Usage(format!("error: name the store with --store {}", options.keyspace)));
     }
     Ok(store)
+}
+
+async fn show_access(store: String, options: &Options, output: &mut Output) -> Result<(), Failure> {
+    let remote = Remote::connect(options).await?;
+    let reply = remote.admin().etcd_access(&store).await?;
+    if store != ETCD_KEYSPACE && remote.keyspaces().await?.iter().all(|found| found.name != store) {
+        return Err(Failure::NotFound(format!("there is no store {store:?}; `meridian etcd list` shows all")));
+    }
+    let access = Access { store, reply };
+    match output.format {
+        Format::Json => output.json(&access.json()),
+        Format::Plain => access.reaching().try_for_each(|user| output.line(&user.name)),
+        Format::Table => access.print(output),
+    }
 }
 
 async fn advance(asked: u64, store: &str, options: &Options, output: &mut Output) -> Result<(), Failure> {

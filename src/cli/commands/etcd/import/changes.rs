@@ -24,6 +24,8 @@ pub(super) struct Changes {
     pub(super) revision: i64,
     /// The latest key that a client has changed. Keys that go with their leases do not count.
     pub(super) written: Option<String>,
+    /// The number of keys that have gone with their leases, and the first of them.
+    pub(super) expired: Option<(u64, String)>,
     /// Whether to tell these two kinds of deletions apart. That costs the source a read for each event.
     knows_leases: bool,
     watch: Option<Streaming<pb::WatchResponse>>,
@@ -32,7 +34,7 @@ pub(super) struct Changes {
 impl Changes {
     /// For a store that equals the source at `revision`.
     pub(super) const fn after(revision: i64, knows_leases: bool) -> Self {
-        Self { revision, written: None, knows_leases, watch: None }
+        Self { revision, written: None, expired: None, knows_leases, watch: None }
     }
 
     /// Writes all changes up to the current revision of the source. Returns false if the source no longer has them.
@@ -100,6 +102,8 @@ impl Changes {
             last = Some(key.mod_revision);
             if !is_deletion || event.prev_kv.is_none_or(|before| before.lease == 0) {
                 self.written = Some(printable(&key.key));
+            } else {
+                self.expired.get_or_insert_with(|| (0, printable(&key.key))).0 += 1;
             }
             if Import::fits(&key) {
                 target.change(if is_deletion { deletion(key.key) } else { key }).await?;

@@ -1,5 +1,6 @@
 //! The options that name the source of an import, and connections to its endpoints.
 
+use super::trust::{Trusted, has_p521_key};
 use crate::failure::Failure;
 use anyhow::{Context as _, anyhow};
 use clap::Args;
@@ -15,7 +16,7 @@ use tokio::{net::TcpStream, time::timeout};
 use tokio_rustls::{
     TlsConnector,
     rustls::{
-        ClientConfig, RootCertStore,
+        ClientConfig,
         crypto::ring,
         pki_types::{CertificateDer, PrivateKeyDer, ServerName, pem::PemObject as _},
         sign::{CertifiedKey, SingleCertAndKey},
@@ -32,14 +33,17 @@ const PING_EVERY: Duration = Duration::from_secs(10);
 const STREAM_WINDOW_BYTES: u32 = 2 << 20;
 /// The same for the connection. It is larger, so that a watch that is not read does not block other calls.
 const CONNECTION_WINDOW_BYTES: u32 = 4 * STREAM_WINDOW_BYTES;
+/// How to import an etcd whose keys cannot be used here.
+const P_521_ADVICE: &str = "has a key of the curve P-521, as `etcd --auto-tls` makes it, which this program cannot use. Stop the \
+                            clients, save the keys with `etcdctl snapshot save FILE`, and run `meridian etcd import FILE`";
 
 /// The etcd to copy.
-#[derive(Args, Debug)]
+#[derive(Args, Clone, Debug)]
 pub(super) struct SourceArgs {
     /// Client URLs of the etcd, such as https://old1:2379,https://old2:2379
     #[arg(value_name = "ETCD")]
     pub(super) source: String,
-    /// File with the CA certificate of the etcd
+    /// File with the CA certificate of the etcd, or with its own if that is self-signed
     #[arg(long, value_name = "FILE")]
     source_cacert: Option<PathBuf>,
     /// File with the client certificate for the etcd
@@ -77,6 +81,18 @@ impl SourceArgs {
         self.source.split(',').map(|text| Address::parse(text.trim(), tls.as_ref())).collect()
     }
 
+    /// The same etcd for a client without a certificate and a login. `None`: this client has neither.
+    pub(super) fn as_stranger(&self) -> Option<Self> {
+        let has_proof = self.source_cert.is_some() || self.source_user.is_some();
+        has_proof.then(|| Self { source_cert: None, source_key: None, source_user: None, ..self.clone() })
+    }
+
+    /// What to do if no connection could be made, and a certificate is the likely cause.
+    pub(super) fn advice(&self) -> Option<String> {
+        let file = self.source_cacert.as_ref()?;
+        certificates(file).ok()?.iter().any(has_p521_key).then(|| format!("{} {P_521_ADVICE}", file.display()))
+    }
+
     /// The name and the password.
     pub(super) fn login(&self) -> Result<Option<pb::AuthenticateRequest>, Failure> {
         let Some(name) = self.source_user.clone() else { return Ok(None) };
@@ -97,23 +113,25 @@ impl SourceArgs {
     }
 
     fn tls(&self, ca: &Path) -> anyhow::Result<TlsConnector> {
-        let mut roots = RootCertStore::empty();
-        for certificate in certificates(ca)? {
-            roots.add(certificate).with_context(|| format!("{} has no usable CA certificate", ca.display()))?;
-        }
         #[expect(deprecated, reason = "it has no post-quantum key exchange; Cargo.toml says why we use it")]
         let provider = Arc::new(ring::default_provider());
         let builder =
             ClientConfig::builder_with_provider(Arc::clone(&provider)).with_safe_default_protocol_versions()?;
-        let builder = builder.with_root_certificates(roots);
+        let trusted = Trusted::new(certificates(ca)?, Arc::clone(&provider));
+        let trusted = trusted.with_context(|| format!("{} has no usable CA certificate", ca.display()))?;
+        let builder = builder.dangerous().with_custom_certificate_verifier(Arc::new(trusted));
         let mut config = match self.source_cert.as_ref().zip(self.source_key.as_ref()) {
             None => builder.with_no_client_auth(),
             Some((certificate, key)) => {
+                let chain = certificates(certificate)?;
+                if has_p521_key(&chain[0]) {
+                    return Err(anyhow!("{} {P_521_ADVICE}", certificate.display()));
+                }
                 let unusable = || format!("cannot read a private key from {}", key.display());
                 let private = PrivateKeyDer::from_pem_file(key).with_context(unusable)?;
                 let private = provider.key_provider.load_private_key(private).with_context(unusable)?;
                 // `with_client_auth_cert` would refuse certificates of X.509 version 1, which etcd accepts.
-                let shown = CertifiedKey::new(certificates(certificate)?, private);
+                let shown = CertifiedKey::new(chain, private);
                 builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(shown)))
             }
         };
@@ -141,7 +159,9 @@ impl Address {
         let (host, port) = uri.host().zip(uri.port_u16()).ok_or_else(malformed)?;
         match uri.scheme_str() {
             Some(given) if given == scheme => {}
-            Some("https") => return Err(usage(&format!("{url} needs its CA certificate in --source-cacert"))),
+            Some("https") => {
+                return Err(usage(&format!("{url} needs --source-cacert, with its CA or its self-signed certificate")));
+            }
             Some("http") => return Err(usage(&format!("{url} is not encrypted: write https, or no --source-cacert"))),
             _ => return Err(malformed()),
         }

@@ -10,7 +10,7 @@ use meridian_etcd::pb;
 use meridian_proto::v1;
 
 /// etcd tells the TTL of one lease in each call. This many calls are under way.
-const CALLS_AT_ONCE: usize = 64;
+pub(super) const CALLS_AT_ONCE: usize = 64;
 /// Most leases of a batch.
 const BATCH_LEASES_MAX: usize = 4_096;
 
@@ -21,18 +21,13 @@ pub(super) struct Leases(Vec<(i64, u64)>);
 impl Leases {
     /// Lists the leases of the source. Returns whether they have changed.
     pub(super) async fn read(&mut self, source: &Source) -> Result<bool, Failure> {
-        // A member lists the leases that it knows. After a linearizable read, these are all.
-        source.revision().await?;
-        let listed = source.call::<_, pb::LeaseLeasesResponse>("Lease/LeaseLeases", &pb::Empty {}).await?;
-        let listed = listed.map_err(|status| refused("the list of its leases", &status))?;
-        source.check_cluster(listed.header)?;
         let known = &self.0;
-        let with_ttl = async |lease: pb::LeaseId| match known.binary_search_by_key(&lease.id, |(id, _)| *id) {
+        let with_ttl = async |lease: i64| match known.binary_search_by_key(&lease, |(id, _)| *id) {
             Ok(at) => Ok(known[at]),
-            Err(_) => ttl_of(source, lease.id).await.map(|ttl_s| (lease.id, ttl_s)),
+            Err(_) => time_to_live(source, lease).await.map(|told| (lease, told.granted_ttl.max(0).unsigned_abs())),
         };
         let mut now: Vec<_> =
-            stream::iter(listed.leases).map(with_ttl).buffer_unordered(CALLS_AT_ONCE).try_collect().await?;
+            stream::iter(list(source).await?).map(with_ttl).buffer_unordered(CALLS_AT_ONCE).try_collect().await?;
         now.retain(|(_, ttl_s)| *ttl_s > 0);
         now.sort_unstable();
         let has_changed = now != self.0;
@@ -62,11 +57,20 @@ impl Leases {
     }
 }
 
-/// The TTL with which a lease was granted. 0: it has ended.
-async fn ttl_of(source: &Source, id: i64) -> Result<u64, Failure> {
+/// The ids of all leases.
+pub(super) async fn list(source: &Source) -> Result<Vec<i64>, Failure> {
+    // A member lists the leases that it knows. After a linearizable read, these are all.
+    source.revision().await?;
+    let listed = source.call::<_, pb::LeaseLeasesResponse>("Lease/LeaseLeases", &pb::Empty {}).await?;
+    let listed = listed.map_err(|status| refused("the list of its leases", &status))?;
+    source.check_cluster(listed.header)?;
+    Ok(listed.leases.iter().map(|lease| lease.id).collect())
+}
+
+/// The granted and the remaining TTL of a lease. The first is 0 if it has ended.
+pub(super) async fn time_to_live(source: &Source, id: i64) -> Result<pb::LeaseTimeToLiveResponse, Failure> {
     let request = pb::LeaseTimeToLiveRequest { id, keys: false };
-    let answer = source.call::<_, pb::LeaseTimeToLiveResponse>("Lease/LeaseTimeToLive", &request).await?;
-    Ok(answer.map_err(|status| refused("the TTL of a lease", &status))?.granted_ttl.max(0).unsigned_abs())
+    source.call("Lease/LeaseTimeToLive", &request).await?.map_err(|status| refused("the TTL of a lease", &status))
 }
 
 #[cfg(test)]

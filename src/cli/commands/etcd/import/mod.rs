@@ -5,35 +5,45 @@
 //!
 //! | file | what it does |
 //! |---|---|
-//! | `connect`, `source` | reach the etcd, log in, and repeat calls |
+//! | `connect`, `trust`, `source` | reach the etcd, log in, and repeat calls |
 //! | `target` | reads and writes the store |
 //! | `pass` | compares all keys, and writes the differences |
 //! | `changes` | follows a watch |
-//! | `leases`, `users` | copy the leases, and the users and roles |
+//! | `leases`, `saved`, `users` | copy the leases, and the users and roles |
+//! | `holders` | finds clients that still renew a lease |
 //! | `steps` | puts these in order |
+//! | `protection`, `verdict`, `differences` | decide whether the clients can switch, and name the rights that differ |
+//! | `report` | prints the result |
 //! | `progress` | shows how far they are |
 
 mod changes;
 mod connect;
+mod differences;
+mod holders;
 mod leases;
 mod pass;
 mod progress;
+mod protection;
+mod report;
+mod saved;
 mod source;
 mod steps;
 mod target;
+mod trust;
 mod users;
+mod verdict;
 
 use super::snapshot;
 use crate::{
     amounts::patience,
     failure::Failure,
-    options::{Format, Options},
+    options::Options,
     output::{Output, print_message},
     remote::Remote,
-    text::visible,
 };
 use clap::Args;
 use connect::SourceArgs;
+use holders::Readings;
 use indicatif::HumanCount;
 use leases::Leases;
 use meridian_base::words::counted;
@@ -41,12 +51,14 @@ use meridian_proto::v1;
 use meridian_server::ETCD_KEYSPACE;
 use pass::Oversized;
 use progress::Progress;
-use serde_json::json;
+use protection::Protection;
+use report::Report;
 use source::Source;
 use std::time::Duration;
 use steps::Steps;
 use target::Target;
 use users::Plan;
+use verdict::Facts;
 
 /// Copy a running etcd into a store.
 #[derive(Args, Debug)]
@@ -59,7 +71,7 @@ pub struct Import {
     /// Keep the store current until Ctrl-C, and leave it closed; a later run without --follow opens it
     #[arg(long)]
     follow: bool,
-    /// Open the store only if no client has written to the etcd for this time
+    /// Open the store only if no client has written to the etcd for this time, and none renews a lease; 0s checks neither
     // Kubernetes and Patroni write at least every 10 s while they run.
     #[arg(long, value_name = "DURATION", value_parser = patience, default_value = "12s", conflicts_with = "follow")]
     idle: Duration,
@@ -72,13 +84,6 @@ pub struct Import {
     /// How long to repeat a request while the etcd or the cluster does not answer
     #[arg(long, value_name = "DURATION", value_parser = patience, default_value = "1m")]
     patience: Duration,
-}
-
-/// An import that has opened its store.
-struct Finished {
-    /// The last revision of the source that the store has.
-    source_revision: i64,
-    users: Plan,
 }
 
 pub(super) async fn run(args: &Import, store: String, options: &Options, output: &mut Output) -> Result<(), Failure> {
@@ -103,9 +108,10 @@ pub(super) async fn run(args: &Import, store: String, options: &Options, output:
         progress: &progress,
         leases: Leases::default(),
         oversized: Oversized::default(),
+        first_readings: Readings::default(),
     };
     match progress.show(Box::pin(work(args, &mut steps))).await {
-        Ok(finished) => report(&steps, &finished, output),
+        Ok(report) => report.print(&steps, output),
         // The store is not closed for this import any more.
         Err(failure @ Failure::Usage(_)) => Err(failure),
         Err(failure) => {
@@ -120,11 +126,9 @@ pub(super) async fn run(args: &Import, store: String, options: &Options, output:
     }
 }
 
-async fn work(args: &Import, steps: &mut Steps<'_>) -> Result<Finished, Failure> {
-    // The operator can settle these while the keys are copied. Once the store is open, no import adds users any more.
-    for what in Plan::make(steps.source, &steps.target, &args.rename_user).await?.not_copied {
-        steps.progress.say(&format!("warning: will not copy {what}"));
-    }
+async fn work(args: &Import, steps: &mut Steps<'_>) -> Result<Report, Failure> {
+    let protection = Protection::of(steps.source, &args.source).await?;
+    warn_before_copy(args, steps, protection).await?;
     if args.follow {
         match steps.follow().await? {}
     }
@@ -136,62 +140,28 @@ async fn work(args: &Import, steps: &mut Steps<'_>) -> Result<Finished, Failure>
         )));
     }
     steps.stay_idle(&mut changes, idle_since + args.idle).await?;
+    // With `--idle 0s`, the operator knows that the etcd has no clients.
+    let doubtful = if args.idle.is_zero() { Vec::new() } else { steps.await_holders(&mut changes).await? };
     steps.progress.set("copying the users and roles".to_owned());
     let mut users = Plan::make(steps.source, &steps.target, &args.rename_user).await?;
     users.apply(&steps.target).await?;
+    // Nothing may fail after the store has opened, because no import can continue then.
+    let mut report = Report::prepare(steps, protection, users, &doubtful).await?;
     steps.open(&mut changes).await?;
-    Ok(Finished { source_revision: changes.revision, users })
+    report.source_revision = changes.revision;
+    report.expired = changes.expired;
+    Ok(report)
 }
 
-fn report(steps: &Steps<'_>, finished: &Finished, output: &mut Output) -> Result<(), Failure> {
-    let Target { name, state, written, .. } = &steps.target;
-    let Finished { source_revision, users } = finished;
-    let revision = state.revision;
-    let mut not_copied = vec![format!("the history before revision {source_revision}")];
-    if steps.oversized.count > 0 {
-        not_copied.push(steps.oversized.text());
+/// The operator can settle these things while the keys are copied. Once the store is open, no import adds users any more.
+async fn warn_before_copy(args: &Import, steps: &Steps<'_>, protection: Protection) -> Result<(), Failure> {
+    let plan = Plan::make(steps.source, &steps.target, &args.rename_user).await?;
+    for what in &plan.not_copied {
+        steps.progress.say(&format!("warning: will not copy {what}"));
     }
-    if !users.users.is_empty() {
-        not_copied.push("passwords: set new ones with `etcdctl user passwd`, or use `meridian user token`".to_owned());
+    let Some(access) = steps.target.access().await? else { return Ok(()) };
+    for missing in (Facts { access: &access, protection, plan: &plan }).missing_before_copy() {
+        steps.progress.say(&format!("warning: {}", report::text_of(&missing)));
     }
-    not_copied.extend_from_slice(&users.not_copied);
-    let mut warnings = Vec::new();
-    if revision != *source_revision {
-        warnings.push(format!(
-            "{name} had a higher revision than the etcd, so it goes on from {revision} instead of {source_revision}. The keys \
-             keep their revisions, but a watch that resumes is told `compacted`, and its client reads the keys again"
-        ));
-    }
-    warnings.iter().for_each(|warning| print_message(&format!("warning: {warning}")));
-    match output.format {
-        Format::Json => output.json(&json!({
-            "keyspace": name, "safe_to_switch": true, "keys": state.keys, "leases": state.leases, "written": written,
-            "revision": revision, "source_revision": source_revision,
-            "users": users.users, "roles": users.roles, "not_copied": not_copied, "warnings": warnings,
-        })),
-        Format::Plain => {
-            not_copied.iter().for_each(|what| print_message(&format!("not copied: {what}")));
-            output.line(name)
-        }
-        Format::Table => {
-            let [keys, leases] = [state.keys, state.leases].map(HumanCount);
-            output.line(&format!(
-                "{name} equals the etcd at revision {source_revision}: {}, {}",
-                counted(keys, "key"),
-                counted(leases, "lease")
-            ))?;
-            if users.users.len() + users.roles.len() > 0 {
-                output.line(&format!(
-                    "it has {} and {}",
-                    counted(users.users.len(), "user"),
-                    counted(users.roles.len(), "role")
-                ))?;
-            }
-            for (old, new) in users.users.iter().filter(|(old, new)| old != new) {
-                output.line(&format!("the user {} is named {new} here", visible(old)))?;
-            }
-            not_copied.iter().try_for_each(|what| output.line(&format!("not copied: {what}")))?;
-            output.line("safe to switch: the store answers now. Start the clients with the endpoints of this cluster")
-        }
-    }
+    Ok(())
 }

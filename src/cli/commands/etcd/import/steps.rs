@@ -2,6 +2,7 @@
 
 use super::{
     changes::Changes,
+    holders::{self, Doubtful, Readings},
     leases::Leases,
     pass::{self, Oversized, Pass},
     progress::Progress,
@@ -11,7 +12,7 @@ use super::{
 use crate::failure::Failure;
 use anyhow::anyhow;
 use indicatif::HumanCount;
-use meridian_base::words::counted;
+use meridian_base::{key::printable, words::counted};
 use std::{convert::Infallible, time::Duration};
 use tokio::time::{Instant, sleep};
 
@@ -22,6 +23,8 @@ const LEASES_EVERY: Duration = Duration::from_secs(3);
 const PASSES_MAX: usize = 3;
 /// With `--follow`: the pause before the keys are compared again after a compaction.
 const PASS_PAUSE: Duration = Duration::from_secs(1);
+/// Most times that the leases are read while their holders are awaited. Two are usual.
+pub(super) const READINGS_MAX: usize = 6;
 
 /// An import that has begun.
 pub(super) struct Steps<'a> {
@@ -31,6 +34,8 @@ pub(super) struct Steps<'a> {
     pub(super) leases: Leases,
     /// As of the latest pass.
     pub(super) oversized: Oversized,
+    /// The leases when the clients were last known to run, or at the start.
+    pub(super) first_readings: Readings,
 }
 
 impl Steps<'_> {
@@ -77,8 +82,11 @@ impl Steps<'_> {
     /// no client has written.
     pub(super) async fn copy_and_compare(&mut self) -> Result<(Changes, Instant), Failure> {
         self.copy_leases().await?;
+        self.first_readings = Readings::take(self.source).await?;
         let (mut changes, mut is_compared, idle_since) = self.copy().await?;
-        changes.written = None;
+        if changes.written.take().is_some() {
+            self.first_readings = Readings::take(self.source).await?;
+        }
         for _ in 0..PASSES_MAX {
             if is_compared {
                 break;
@@ -115,6 +123,35 @@ impl Steps<'_> {
 
     /// Stays current until `until`. Fails as soon as a client writes to the source.
     pub(super) async fn stay_idle(&mut self, changes: &mut Changes, until: Instant) -> Result<(), Failure> {
+        self.wait(changes, until, "writes to the etcd").await
+    }
+
+    /// Stays current until the leases with a short TTL are abandoned. Fails if a client renews a lease. Returns the other leases
+    /// that may have a holder.
+    pub(super) async fn await_holders(&mut self, changes: &mut Changes) -> Result<Vec<Doubtful>, Failure> {
+        let mut readings = Readings::default();
+        for _ in 0..READINGS_MAX {
+            readings = Readings::take(self.source).await?;
+            if let Some(id) = readings.renewed_since(&self.first_readings) {
+                return Err(self.still_held(id).await?);
+            }
+            let Some(until) = readings.awaited_until() else { break };
+            self.wait(changes, until, "renews a lease").await?;
+        }
+        readings.doubtful(self.source).await
+    }
+
+    async fn still_held(&self, lease: i64) -> Result<Failure, Failure> {
+        let keys = holders::keys_of(self.source, lease).await?;
+        let key = keys.iter().min().map_or_else(String::new, |key| format!(", which has the key {}", printable(key)));
+        Ok(Failure::ConditionNotMet(format!(
+            "not safe to switch: a client of the etcd still renews the lease {lease:016x}{key}. A lock or an election would get \
+             a second holder here. Stop that client, and run this command again. A new leader of the etcd also renews all leases"
+        )))
+    }
+
+    /// `doing` is what no client may do meanwhile.
+    async fn wait(&mut self, changes: &mut Changes, until: Instant, doing: &str) -> Result<(), Failure> {
         loop {
             let left = until.saturating_duration_since(Instant::now());
             if !changes.catch_up(self.source, &mut self.target, self.progress).await? {
@@ -126,7 +163,7 @@ impl Steps<'_> {
             if left.is_zero() {
                 return Ok(());
             }
-            self.progress.set(format!("checking that no client writes to the etcd: {} s left", left.as_secs() + 1));
+            self.progress.set(format!("checking that no client {doing}: {} s left", left.as_secs() + 1));
             sleep(left.min(LOOK_EVERY)).await;
         }
     }

@@ -3,10 +3,14 @@
 //! Invariant: one batch is under way at a time, and each names the state of the store that the one before has left. So neither
 //! a delayed batch nor a second import can undo a write unnoticed.
 
-use crate::{failure::Failure, remote::Remote};
+use crate::{commands::etcd::access::Access, failure::Failure, remote::Remote};
 use anyhow::anyhow;
 use bytes::Bytes;
-use meridian_base::error::{Error, ErrorKind, Outcome, Reason};
+use meridian_base::{
+    error::{Error, ErrorKind, Outcome, Reason},
+    key::Span,
+};
+use meridian_client::query::range_of_span;
 use meridian_etcd::pb;
 use meridian_proto::v1;
 use meridian_server::etcd_key_value;
@@ -71,6 +75,29 @@ impl Target {
         let keys =
             keys.collect::<Option<_>>().ok_or_else(|| anyhow!("{} has a row that is no key of etcd", self.name))?;
         Ok((keys, page.next_page_token))
+    }
+
+    /// The first key of the store that lies in one of these spans.
+    pub(super) async fn first_key_in(&self, spans: &[Span]) -> Result<Option<Bytes>, Failure> {
+        for span in spans {
+            let range = Some(range_of_span(span));
+            let request = v1::ScanRequest { keyspace: self.name.clone(), range, limit: Some(1), ..Default::default() };
+            let page = insist(self.patience, async |_| self.remote.scan(request.clone()).await).await?;
+            if let Some(row) = page.rows.into_iter().next() {
+                return Ok(Some(row.key));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Who reaches the store. `None`: the node that answers runs an older release, which cannot tell.
+    pub(super) async fn access(&self) -> Result<Option<Access>, Failure> {
+        let admin = self.remote.admin();
+        match insist(self.patience, async |_| Ok(admin.etcd_access(&self.name).await?)).await {
+            Ok(reply) => Ok(Some(Access { store: self.name.clone(), reply })),
+            Err(error) if error.kind() == ErrorKind::VersionMismatch => Ok(None),
+            Err(error) => Err(error.into()),
+        }
     }
 
     /// Adds a key to the next batch, which deletes it if its version is 0.

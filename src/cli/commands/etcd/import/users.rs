@@ -2,45 +2,46 @@
 //!
 //! Invariants:
 //! * a user or a role that the cluster has is never changed;
+//! * a copied user takes no name under which a client uses the default store;
 //! * a copied user gets no right that it lacked in the source, and none outside of the store.
 
 use super::{
-    source::{Source, UNBOUNDED, is, refused},
+    saved::{Rights, Saved, Translated},
+    source::Source,
     target::{Target, insist, may_pass},
 };
-use crate::{failure::Failure, text::visible};
-use bytes::Bytes;
+use crate::{
+    commands::etcd::access::{some_of, span_text},
+    failure::Failure,
+    text::visible,
+};
 use meridian_base::{
     error::{Error, ErrorKind},
     feature::Level,
-    key::printable,
 };
-use meridian_etcd::{Fault, pb, span_of};
 use meridian_placement::{
+    ETCD_KEYSPACE,
     access::{ROOT_ROLE, User, role_id},
     limits::{self, NAME_BYTES_MAX},
 };
 use meridian_proto::v1;
 use std::collections::BTreeMap;
 
-/// The users and roles of the source.
-#[derive(Default)]
-struct Saved {
-    /// The permissions of each role.
-    roles: BTreeMap<String, Vec<pb::Permission>>,
-    /// The roles of each user.
-    users: BTreeMap<String, Vec<String>>,
-}
-
 /// The users and roles that the store has after the import.
 #[derive(Default)]
 pub(super) struct Plan {
-    /// The id in the cluster for each role of the source. `root` is not among them: it needs no record.
+    /// The id in the cluster for each role of the source.
     pub(super) roles: BTreeMap<String, String>,
     /// The name in the cluster for each user of the source.
     pub(super) users: BTreeMap<String, String>,
     /// What stays behind, and why.
     pub(super) not_copied: Vec<String>,
+    /// What each user of the source may do there, by its name there. Empty if the users could not be read or added.
+    pub(super) rights: BTreeMap<String, Rights>,
+    /// Whether a user of the cluster had a named store before.
+    pub(super) had_named_stores: bool,
+    /// The names under which clients use the default store, without a user.
+    names_in_use: Vec<String>,
     /// The records that the cluster lacks, by their names in the source.
     new_roles: BTreeMap<String, v1::EtcdRole>,
     new_users: BTreeMap<String, v1::EtcdUser>,
@@ -65,7 +66,11 @@ impl Plan {
         }
         let admin = target.remote.admin();
         match insist(target.patience, async |_| Ok(admin.users_and_roles().await?)).await {
-            Ok(existing) => Ok(Self::of(&saved, &existing, &target.name, renamed)),
+            Ok(existing) => {
+                let access = target.access().await?.filter(|access| access.is_open() && access.store != ETCD_KEYSPACE);
+                let names_in_use = access.map(|access| access.reply.unknown_names).unwrap_or_default();
+                Ok(Self { names_in_use, ..Self::default() }.with(&saved, &existing, &target.name, renamed))
+            }
             Err(error) if error.kind() == ErrorKind::PermissionDenied => {
                 Ok(without("adding them needs the right admin on '*' in this cluster"))
             }
@@ -73,10 +78,11 @@ impl Plan {
         }
     }
 
-    fn of(saved: &Saved, existing: &v1::ListUsersReply, store: &str, renamed: &[(String, String)]) -> Self {
-        let mut plan = Self::default();
-        for (name, permissions) in saved.roles.iter().filter(|(name, _)| *name != ROOT_ROLE) {
-            plan.place_role(name, permissions, existing, store);
+    fn with(mut self, saved: &Saved, existing: &v1::ListUsersReply, store: &str, renamed: &[(String, String)]) -> Self {
+        self.had_named_stores = existing.etcd_users.values().any(|user| store_of(user) != ETCD_KEYSPACE);
+        self.rights = saved.users.iter().map(|(name, roles)| (name.clone(), saved.rights_of(roles))).collect();
+        for name in saved.roles.keys() {
+            self.place_role(name, saved, existing, store);
         }
         let new_name = |name: &String| renamed.iter().rfind(|(old, _)| old == name).map(|(_, new)| new.clone());
         // A name that needs no change comes first, so that no derived name takes its place.
@@ -87,33 +93,24 @@ impl Plan {
             .collect();
         users.sort_by_key(|(name, here, _)| *name != here);
         for (name, here, roles) in users {
-            plan.place_user(name, here, roles, existing, store);
+            self.place_user(name, here, roles, existing, store);
         }
-        plan
+        self
     }
 
-    fn place_role(&mut self, name: &str, saved: &[pb::Permission], existing: &v1::ListUsersReply, store: &str) {
-        let mut permissions = Vec::new();
-        for permission in saved {
-            let right = match permission.perm_type() {
-                pb::permission::Type::Read => v1::Right::Read,
-                pb::permission::Type::Readwrite => v1::Right::Write,
-                pb::permission::Type::Write => {
-                    self.not_copied.push(format!(
-                        "the permission of the role {} to only write {}: writing includes reading here, so grant readwrite",
-                        visible(name),
-                        printable(&permission.key)
-                    ));
-                    continue;
-                }
-            };
-            permissions.extend(permission_of(permission, right, store));
+    fn place_role(&mut self, name: &String, saved: &Saved, existing: &v1::ListUsersReply, store: &str) {
+        let Translated { permissions, left_out } = saved.translate(name, store);
+        if !left_out.is_empty() {
+            self.not_copied.push(format!(
+                "the permission of the role {} to only write {}: writing includes reading here, so grant readwrite",
+                visible(name),
+                some_of(left_out.iter().map(span_text))
+            ));
         }
-        permissions.sort_by(|a, b| (&a.start, &a.end).cmp(&(&b.start, &b.end)));
         let own_id = role_id(store, name);
         let plain = existing.etcd_roles.get_key_value(name).filter(|(_, role)| role.keyspace == store);
         match existing.etcd_roles.get_key_value(&own_id).or(plain) {
-            Some((id, role)) if role.keyspace == store && role.permissions == permissions => {
+            Some((id, role)) if role.keyspace == store && (name == ROOT_ROLE || role.permissions == permissions) => {
                 self.roles.insert(name.to_owned(), id.clone());
             }
             Some(_) => self.not_copied.push(format!(
@@ -153,11 +150,21 @@ impl Plan {
             self.not_copied.push(format!("the user {shown}: another user gets the name {here}; see --rename-user"));
             return;
         }
+        if self.names_in_use.contains(&here) {
+            self.not_copied.push(format!(
+                "the user {shown}: a client uses the default store under the name {here}, and would lose it; see --rename-user"
+            ));
+            return;
+        }
         let mut common_names = (here != name).then(|| v1::CommonNames { names: vec![name.to_owned()] });
         let owner =
             owner_of(name, existing).or_else(|| self.users.values().map(String::as_str).find(|other| *other == name));
         if let Some(owner) = owner.filter(|_| common_names.take().is_some()) {
             self.not_copied.push(format!("the common name {shown} of the user {here}: it stands for the user {owner}"));
+        }
+        if self.names_in_use.iter().any(|used| used == name) && common_names.take().is_some() {
+            self.not_copied
+                .push(format!("the common name {shown} of the user {here}: a client of the default store has it"));
         }
         self.new_users.insert(name.to_owned(), v1::EtcdUser { keyspace: store.to_owned(), roles, common_names });
         self.users.insert(name.to_owned(), here);
@@ -172,7 +179,8 @@ impl Plan {
             let added = insist(target.patience, async |_| Ok(admin.set_etcd_role(request.clone()).await?)).await;
             if let Some(why) = refusal_of(added)? {
                 self.not_copied.push(format!("the role {}: {why}", visible(&name)));
-                refused_ids.extend(self.roles.remove(&name));
+                // The role `root` gives its rights without a record.
+                refused_ids.extend(self.roles.remove(&name).filter(|_| name != ROOT_ROLE));
             }
         }
         for (name, mut etcd) in std::mem::take(&mut self.new_users) {
@@ -210,7 +218,7 @@ fn owner_of<'a>(name: &str, existing: &'a v1::ListUsersReply) -> Option<&'a str>
 }
 
 fn store_of(user: &v1::EtcdUser) -> &str {
-    if user.keyspace.is_empty() { meridian_placement::ETCD_KEYSPACE } else { &user.keyspace }
+    if user.keyspace.is_empty() { ETCD_KEYSPACE } else { &user.keyspace }
 }
 
 /// The nearest name that a user can have here: `system-etcd-client` for `system:etcd-client`.
@@ -221,50 +229,10 @@ fn valid_name(name: &str) -> String {
     if valid.is_empty() { "user".to_owned() } else { valid }
 }
 
-/// `None`: the permission covers no key.
-fn permission_of(saved: &pb::Permission, right: v1::Right, store: &str) -> Option<v1::EtcdPermission> {
-    let span = Some(span_of(&saved.key, &saved.range_end)).filter(|span| !span.is_empty())?;
-    // Compaction needs a grant on all keys, and in a keyspace those begin with the empty one.
-    let start = if span.start == UNBOUNDED { Bytes::new() } else { span.start };
-    Some(v1::EtcdPermission {
-        right: right.into(),
-        keyspace: store.to_owned(),
-        start,
-        end: span.end.unwrap_or_default(),
-    })
-}
-
-impl Saved {
-    /// `None`: the user of the import may not see them.
-    async fn read(source: &Source) -> Result<Option<Self>, Failure> {
-        let failed = |status| refused("its users and roles", &status);
-        let roles = match source.call::<_, pb::RolesResponse>("Auth/RoleList", &pb::Empty {}).await? {
-            Err(status) if is(&status, &Fault::DENIED) => return Ok(None),
-            listed => listed.map_err(failed)?.roles,
-        };
-        let users = source.call::<_, pb::UsersResponse>("Auth/UserList", &pb::Empty {}).await?.map_err(failed)?.users;
-        let mut saved = Self::default();
-        for role in roles {
-            let request = pb::RoleRequest { role };
-            match source.call::<_, pb::PermissionsResponse>("Auth/RoleGet", &request).await? {
-                Err(status) if is(&status, &Fault::ROLE_NOT_FOUND) => {}
-                found => _ = saved.roles.insert(request.role, found.map_err(failed)?.perm),
-            }
-        }
-        for name in users {
-            let request = pb::NameRequest { name };
-            match source.call::<_, pb::RolesResponse>("Auth/UserGet", &request).await? {
-                Err(status) if is(&status, &Fault::USER_NOT_FOUND) => {}
-                found => _ = saved.users.insert(request.name, found.map_err(failed)?.roles),
-            }
-        }
-        Ok(Some(saved))
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use meridian_etcd::pb;
 
     fn saved(users: &[&str]) -> Saved {
         let read = pb::Permission { key: "a".into(), ..Default::default() };
@@ -274,11 +242,25 @@ mod tests {
 
     #[test]
     fn a_derived_name_takes_the_place_of_no_other_user() {
-        let plan =
-            Plan::of(&saved(&["A:b", "a-b", "system:etcd-client"]), &v1::ListUsersReply::default(), "_etcd", &[]);
+        let plan = Plan::default().with(
+            &saved(&["A:b", "a-b", "system:etcd-client"]),
+            &v1::ListUsersReply::default(),
+            "_etcd",
+            &[],
+        );
         assert_eq!(Vec::from_iter(plan.users.values()), ["a-b", "system-etcd-client"]);
         assert_eq!(plan.new_users["a-b"].common_names, None);
         assert!(plan.not_copied[0].starts_with("the user A:b"), "{:?}", plan.not_copied);
+    }
+
+    #[test]
+    fn a_client_of_the_default_store_keeps_its_name() {
+        let names_in_use = vec!["kube".to_owned(), "system:kube".to_owned()];
+        let plan = Plan { names_in_use, ..Plan::default() };
+        let plan = plan.with(&saved(&["kube", "system:kube"]), &v1::ListUsersReply::default(), "_etcd.a", &[]);
+        assert_eq!(Vec::from_iter(plan.users.values()), ["system-kube"]);
+        assert_eq!(plan.new_users["system:kube"].common_names, None);
+        assert_eq!(plan.not_copied.len(), 2);
     }
 
     #[test]
@@ -286,7 +268,7 @@ mod tests {
         let all = v1::EtcdPermission { right: v1::Right::Write.into(), keyspace: "_etcd".into(), ..Default::default() };
         let role = v1::EtcdRole { permissions: vec![all], keyspace: "_etcd".into(), version: 3 };
         let existing = v1::ListUsersReply { etcd_roles: [("app".to_owned(), role)].into(), ..Default::default() };
-        let plan = Plan::of(&saved(&["u"]), &existing, "_etcd", &[]);
+        let plan = Plan::default().with(&saved(&["u"]), &existing, "_etcd", &[]);
         assert!(plan.new_roles.is_empty() && plan.new_users["u"].roles.is_empty());
         assert_eq!(plan.not_copied.len(), 1);
     }

@@ -1,5 +1,10 @@
 //! etcd's own command line against a cluster: plain, and with certificates as Kubernetes has them.
 
+mod import;
+mod rights;
+mod setup;
+mod switch;
+
 use super::wait_until;
 use serde_json::Value;
 use std::{
