@@ -150,6 +150,17 @@ pub enum StartError {
         /// The command that repairs the node.
         command: String,
     },
+    /// A folder of the node cannot be written. The systemd unit makes all folders read-only that lie outside of the data directory.
+    #[error(
+        "{cause}\nIf the disk itself is writable and systemd starts the node, allow the folder with `systemctl edit meridian`:\n  \
+         [Service]\n  ReadWritePaths={folders}"
+    )]
+    ReadOnly {
+        /// What could not be written.
+        cause: Box<Self>,
+        /// The folders of the node, without links, as systemd reads them.
+        folders: String,
+    },
     /// The control file of a fault drill cannot be opened (`drill_control`).
     #[error(transparent)]
     Control(io::Error),
@@ -165,8 +176,13 @@ pub enum StartError {
 }
 
 impl StartError {
-    /// Adds the command that repairs the node to an error about damaged files.
+    /// Adds the command that repairs the node to an error about damaged or read-only files.
     fn with_remedy(self, config: &NodeConfig) -> Self {
+        if let Self::DataDir(DataDirError::Io { source, .. }) | Self::Log { source, .. } = &self
+            && source.kind() == io::ErrorKind::ReadOnlyFilesystem
+        {
+            return Self::ReadOnly { cause: Box::new(self), folders: host::real_folders(&config.data) };
+        }
         let is_damage = match &self {
             Self::DataDir(DataDirError::Damaged { .. }) => true,
             Self::DataDir(DataDirError::Part { bad, .. }) => bad.flaw != meridian_node::identity::parts::Flaw::Missing,

@@ -138,11 +138,19 @@ wipe_keeps_the_ca_and_the_description() {
   gives 1 'the target has backups of another cluster' deploy up
 }
 
+up_after_wipe_keeps_the_package() {
+  gives 0 'delete the data' deploy wipe --delete-data
+  gives 0 'healthy: 3' deploy up --hosts h1,h2,h3
+  on h1 'grep -q "exec /run/meridian" /usr/local/bin/meridian'
+  on h1 'grep -q override_rc /etc/needrestart/conf.d/meridian.conf'
+}
+
 prepare_lab
 for number in 1 2 3; do boot $number; done
 for step in a_firewall_between_later_hosts_is_found roll_cures_full_memory a_failed_setting_is_not_spread \
   backups_work_on_a_fresh_disk_and_keep_their_key an_older_folder_changes_nothing_until_it_fetches two_folders_cannot_work_at_once \
-  no_node_is_drained_beside_a_full_disk a_retired_ca_does_not_come_back wipe_keeps_the_ca_and_the_description; do
+  no_node_is_drained_beside_a_full_disk a_retired_ca_does_not_come_back wipe_keeps_the_ca_and_the_description \
+  up_after_wipe_keeps_the_package; do
   $step
   echo "$step: ok at $SECONDS s"
 done

@@ -35,6 +35,21 @@ const OF_DISK: [Kind; 2] = [Kind::FilesLost, Kind::DiskUnchecked];
 /// Faults with their causes.
 type Faults = Vec<(Kind, String)>;
 
+/// The data directory and the targets of its links, as the value of systemd's `ReadWritePaths=`.
+pub(crate) fn real_folders(data: &Path) -> String {
+    let real = [".", "log", "snapshots"].map(|name| data.join(name).canonicalize().ok());
+    let mut folders: Vec<_> = real.into_iter().flatten().collect();
+    if folders.is_empty() {
+        folders.push(std::path::absolute(data).unwrap_or_else(|_| data.to_owned()));
+    }
+    let first = folders[0].clone();
+    folders.retain(|folder| *folder == first || !folder.starts_with(&first));
+    let quoted = |folder: &std::path::PathBuf| {
+        format!("\"{}\"", folder.to_string_lossy().replace('\\', "\\\\").replace('"', "\\\"").replace('%', "%%"))
+    };
+    Vec::from_iter(folders.iter().map(quoted)).join(" ")
+}
+
 /// Checks until the task is aborted.
 pub(crate) async fn run(process: Arc<Process>) {
     let mut certificates = certificates::Check::default();

@@ -12,7 +12,7 @@ use super::{
     facts::Data,
     fleet::{Fleet, REPORT_EVERY, fail_with},
     folder::{CERTIFICATES, Trial},
-    package::{Package, UNITS, check_release, digest},
+    package::{NEEDRESTART, Package, UNITS, check_release, digest},
     plan::{BACKUP_ENV, CA, Files, NODE_TOML, Plan, Role, Step},
     spec::{BACKUP_KEY, read_text},
     ssh::request,
@@ -243,7 +243,9 @@ impl Work {
         let (digest, revision) = (self.package.digest.as_str(), self.revision(fleet, at));
         let words: Vec<&str> = match step {
             Step::Upload => return self.upload(fleet, at),
-            Step::Install => [&["install", digest, self.package.kind.name()], UNITS.as_flattened()].concat(),
+            Step::Install => {
+                [&["install", digest, self.package.kind.name(), NEEDRESTART], UNITS.as_flattened()].concat()
+            }
             Step::Write(paths) => ["write"]
                 .into_iter()
                 .chain(paths.iter().flat_map(|path| [path.as_str(), &self.files[at][path]]))

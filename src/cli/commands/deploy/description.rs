@@ -2,6 +2,7 @@
 
 use super::{
     folder::State,
+    package::Kind,
     spec::{Backup, Host, Spec},
     ssh,
 };
@@ -47,8 +48,11 @@ impl Description {
     pub(super) fn apply(&self, state: &mut State, rolls: bool) -> anyhow::Result<()> {
         if state.is_wiped && (self.file.is_some() || !self.hosts.is_empty()) {
             state.last_backup = state.latest_backup().cloned();
-            state.spec = Spec::default();
-            state.package = None;
+            let wiped = std::mem::take(&mut state.spec);
+            let spec = self.applied_to(state)?;
+            let has_wiped_host = spec.hosts.iter().any(|host| wiped.position(host.name()).is_some());
+            // `wipe` leaves the package installed, and this program would take its place. A plain binary may be this program.
+            state.package.take_if(|package| package.kind == Kind::Binary || !has_wiped_host);
         }
         state.is_wiped = false;
         state.last_backup = state.last_backup.take().or_else(|| state.spec.backup.clone());

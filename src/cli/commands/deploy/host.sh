@@ -17,6 +17,7 @@ ETC=/etc/meridian
 WORK=/usr/local/lib/meridian-deploy
 BACKUP_UNITS=(meridian-backup.timer meridian-backup-verify.timer meridian-backup-follow.service)
 MOUNT_DROP_INS=(/etc/systemd/system/meridian-backup{,-verify,-follow}.service.d/meridian-deploy.conf)
+NEEDRESTART=/etc/needrestart/conf.d/meridian.conf
 # Locked for the whole time of a command that changes the cluster. It names that command.
 CLAIM=/run/meridian-deploy.claim
 AS_USER=(setpriv --reuid meridian --regid meridian --init-groups)
@@ -145,11 +146,13 @@ do_check() { # DIGEST SETTINGS
   text=$(printf %s "$2" | "$file" start --check --config /dev/stdin --data $DATA --tls $ETC/tls 2>&1) || die "$text"
 }
 
-do_install() { # DIGEST KIND [UNIT TEXT]…
-  local digest=$1 kind=$2 dir=$WORK/ready-$1 units=/etc/systemd/system
-  shift 2
+do_install() { # DIGEST KIND EXCEPTION [UNIT TEXT]…
+  local digest=$1 kind=$2 exception=$3 dir=$WORK/ready-$1 units=/etc/systemd/system
+  shift 3
   lock
   if [ "$kind" = debian ]; then
+    # dpkg would ask before it replaces a file that no package has brought.
+    dpkg --search $NEEDRESTART >/dev/null 2>&1 || rm -f $NEEDRESTART
     dpkg -i "$dir/package"
     # The files of an earlier binary or archive would take precedence.
     while [ $# -gt 0 ]; do rm -f "$units/$1"; shift 2; done
@@ -163,6 +166,7 @@ do_install() { # DIGEST KIND [UNIT TEXT]…
     mv -Z "$dir"/*.service "$dir"/*.timer $units
     [ /usr/local/bin/meridian.new -ef /usr/local/bin/meridian ] || mv -Z /usr/local/bin/meridian{.new,}
   fi
+  [ -s $NEEDRESTART ] || printf %s "$exception" | install -D -m 0644 /dev/stdin $NEEDRESTART
   systemctl daemon-reload
   echo "$digest $(stamp)" >$WORK/installed
   rm -rf "$dir" /usr/local/bin/meridian.new

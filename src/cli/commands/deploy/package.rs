@@ -15,6 +15,9 @@ pub(super) const UNITS: [[&str; 2]; 6] = [
     ["meridian-backup-follow.service", include_str!("../../../../deploy/systemd/meridian-backup-follow.service")],
 ];
 
+/// Keeps `needrestart` from restarting a node.
+pub(super) const NEEDRESTART: &str = include_str!("../../../../deploy/systemd/needrestart.conf");
+
 /// Each processor as `uname -m`, Debian and ELF name it.
 const PROCESSORS: [(&str, &str, u8); 3] =
     [("x86_64", "amd64", 62), ("aarch64", "arm64", 183), ("riscv64", "riscv64", 243)];
@@ -77,7 +80,7 @@ impl Package {
 /// Refuses a program that cannot run in a cluster with this feature level. `version` is the output of `meridian version`.
 pub(super) fn check_release(version: &str, feature_level: u32) -> anyhow::Result<()> {
     let release = version.strip_prefix("meridian ").context("the package is not Meridian")?;
-    let levels = [("0.1.", 1), ("0.2.", 2), ("0.3.", 3), ("0.4.", 4)];
+    let levels = [("0.1.", 1), ("0.2.", 2), ("0.3.", 3), ("0.4.", 4), ("0.5.", 5)];
     if levels.iter().any(|(prefix, level)| release.starts_with(prefix) && *level < feature_level) {
         bail!("there is no way back to {release}, because the cluster has feature level {feature_level}");
     }
@@ -101,6 +104,7 @@ mod tests {
     #[test]
     fn a_finished_upgrade_has_no_way_back() {
         assert!(check_release("meridian 0.3.0+07e1", 3).is_ok() && check_release("meridian 0.30.0", 4).is_ok());
+        assert!(check_release("meridian 0.5.0", 5).is_ok() && check_release("meridian 0.5.0", 6).is_err());
         assert!(check_release("meridian 0.3.0+07e1", 4).is_err() && check_release("", 0).is_err());
     }
 }
