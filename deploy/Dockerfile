@@ -7,6 +7,8 @@ COPY benches benches
 COPY tests tests
 # `meridian deploy` has the units built in.
 COPY deploy/systemd deploy/systemd
+COPY README.md CONSISTENCY.md ./
+COPY docs docs
 COPY proto proto
 COPY src src
 # Sets the commit that `meridian --version` prints: --build-arg MERIDIAN_COMMIT="$(git describe --always --dirty --abbrev=12 --exclude='*')"

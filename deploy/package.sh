@@ -14,7 +14,7 @@ die() { say "error: $*"; exit 1; }
 clients=yes
 [ "${1:-}" != --no-wheels ] || { clients=no; shift; }
 [[ $# -le 1 && ${1:-} != -* ]] || { sed -n '4s/^#  *//p' "${BASH_SOURCE[0]}" >&2; exit 2; }
-for tool in cargo git python3 readelf strip; do hash "$tool" 2>/dev/null || die "$tool is not installed"; done
+for tool in cargo git mdbook python3 readelf strip; do hash "$tool" 2>/dev/null || die "$tool is not installed"; done
 [ $clients = no ] || hash npm 2>/dev/null || die "npm is not installed; --no-wheels makes the packages that do not need it"
 [[ -z ${MERIDIAN_BIN:-} || -f $MERIDIAN_BIN && -x $MERIDIAN_BIN ]] || die "MERIDIAN_BIN is not a program: $MERIDIAN_BIN"
 BIN=${MERIDIAN_BIN:+$(realpath "$MERIDIAN_BIN")}
@@ -63,6 +63,7 @@ install -m 0755 "${BIN}" "$tree/meridian"
 strip "$tree/meridian"
 for shell in bash zsh fish; do "$BIN" completions "$shell" >"$tree/completions/meridian.$shell"; done
 "$BIN" man "$tree/man/man1"
+deploy/manual.py "$tree/manual" >/dev/null
 install -m 0644 "$NEW"/LICENSE* deploy/node.example.toml deploy/systemd/* "$tree"
 tar -C "$DIR" --owner=0 --group=0 -czf "$NEW/$name.tar.gz" "$name"
 
@@ -130,10 +131,12 @@ make_debian_package() {
   cp "$tree/completions/meridian.fish" "$deb/usr/share/fish/vendor_completions.d"
   cp -r "$tree/man/man1" "$deb/usr/share/man"
   gzip -9n "$deb"/usr/share/man/man1/*
-  cp "$tree/node.example.toml" "$doc"
+  cp -r "$tree/node.example.toml" "$tree/manual" "$doc"
+  install -D -m 0644 "$tree/needrestart.conf" "$deb/etc/needrestart/conf.d/meridian.conf"
+  echo /etc/needrestart/conf.d/meridian.conf >"$deb/DEBIAN/conffiles"
   cat "$tree/LICENSE" "$tree/LICENSES-OF-LIBRARIES" >"$doc/copyright"
   # The comments at the top of the unit are about an installation by hand.
-  for unit in deploy/systemd/*; do
+  for unit in deploy/systemd/meridian*; do
     sed -n '/^\[Unit\]/,$p' "$unit" | sed 's|/usr/local/bin/|/usr/bin/|' >"$deb/usr/lib/systemd/system/${unit##*/}"
   done
 

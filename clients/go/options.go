@@ -31,7 +31,7 @@ func Timeout(timeout time.Duration) Option { return func(s *settings) { s.timeou
 // fail with [ErrOverloaded]. The default is 256 MiB.
 func PendingBytesMax(bytes int64) Option { return func(s *settings) { s.pendingBytesMax = bytes } }
 
-// OneConnection sends all requests to the home node. By default, the client also connects to up to 64 leaders and near
+// OneConnection sends all requests to the home node. By default, the client also connects to up to 256 leaders and near
 // nodes. A client that reaches only one address works without this option, too.
 func OneConnection() Option { return func(s *settings) { s.isOneConnection = true } }
 

@@ -114,11 +114,11 @@ tests:
           - exp_labels: { severity: critical, instance: n1, budget: memory }
             exp_annotations:
               summary: "The memory of n1 is full: its partitions accept only reads and deletes"
-              description: Delete rows, or add nodes. See "Full memory" in docs/operate/operations.md.
+              description: Delete rows, or add nodes. See "Full memory" in docs/operate/operations.md (`meridian docs operations#full-memory`).
       - eval_time: 10m
         alertname: MeridianUncleanStarts
         exp_alerts:
           - exp_labels: { severity: critical, instance: n2, kind: unclean_starts }
             exp_annotations:
               summary: n2 is killed or crashes again and again
-              description: See "Unclean starts" in docs/operate/host-checks.md.
+              description: See "Unclean starts" in docs/operate/host-checks.md (`meridian docs host-checks#unclean-starts`).

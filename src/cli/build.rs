@@ -1,6 +1,23 @@
-//! Passes the optimization level on to the code, which has no other way to learn it.
+//! Passes the optimization level on to the code, which has no other way to learn it, and lists the pages of the manual.
 
-fn main() {
+use std::{env, error::Error, fmt::Write as _, fs, path::Path};
+
+const CONTENTS: &str = "../../docs/SUMMARY.md";
+
+fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo::rerun-if-changed=build.rs");
-    println!("cargo::rustc-env=OPT_LEVEL={}", std::env::var("OPT_LEVEL").expect("cargo sets it"));
+    println!("cargo::rerun-if-changed={CONTENTS}");
+    println!("cargo::rustc-env=OPT_LEVEL={}", env::var("OPT_LEVEL")?);
+    let contents = fs::read_to_string(CONTENTS).map_err(|error| format!("{CONTENTS}: {error}"))?;
+    let mut part = "";
+    let mut pages = String::new();
+    for line in contents.lines() {
+        part = line.strip_prefix("# ").unwrap_or(part);
+        let Some((_, link)) = line.strip_suffix(')').and_then(|line| line.rsplit_once("](")) else { continue };
+        let path = link.strip_prefix("../").map_or_else(|| format!("docs/{link}"), str::to_owned);
+        let text = format!(r#"include_str!(concat!(env!("CARGO_MANIFEST_DIR"), "/../../", {path:?}))"#);
+        writeln!(pages, "Page {{ part: {part:?}, path: {path:?}, text: {text} }},")?;
+    }
+    fs::write(Path::new(&env::var("OUT_DIR")?).join("pages.rs"), format!("&[\n{pages}]\n"))?;
+    Ok(())
 }

@@ -112,7 +112,8 @@ pub fn advice(error: &Error) -> Option<&'static str> {
     Some(match error.reason {
         _ if is(ErrorKind::HistoryCompacted) => "read the rows again, and watch them without --from",
         _ if is(ErrorKind::DiskFull) => {
-            "see `meridian cluster doctor`, and \"Full disk\" in docs/operate/operations.md"
+            "see `meridian cluster doctor`, and \"Full disk\" in docs/operate/operations.md \
+             (`meridian docs operations#full-disk`)"
         }
         _ if is(ErrorKind::QuotaExceeded) || is(ErrorKind::RateLimited) => {
             "`meridian keyspace quota` and `meridian user quota` show and change quotas"

@@ -45,8 +45,8 @@ const IDLE_THREAD_MAX: std::time::Duration = std::time::Duration::from_secs(2);
 /// A strongly consistent, distributed, in-memory key-value store with range queries.
 ///
 /// Exit codes: 0 done, 1 error, 2 wrong usage, 3 not found, 4 condition not met, 5 cluster unavailable, 6 outcome of a
-/// write unknown, 7 drill without a verdict, 8 backup or restore done in part. `lock` and `lease run` return the exit
-/// code of their command.
+/// write unknown, 7 drill without a verdict, 8 backup, restore or check done in part, 9 damage found. `lock` and
+/// `lease run` return the exit code of their command.
 #[derive(Parser, Debug)]
 #[command(name = "meridian", version = meridian_base::version::of_build(), max_term_width = 100)]
 pub struct Cli {
@@ -103,6 +103,7 @@ enum Command {
     /// Check recorded histories for broken promises
     Check(commands::check::Check),
     Drill(Box<commands::drill::Drill>),
+    Docs(commands::docs::Docs),
     Completions(commands::manual::Completions),
     Man(commands::manual::Man),
     /// Print the version
@@ -207,6 +208,7 @@ async fn run(cli: Cli, output: &mut Output) -> Result<(), Failure> {
         Command::Bench(command) => Box::pin(commands::bench::run(command, &options, output)).await,
         Command::Check(args) => commands::check::run(&args, output),
         Command::Drill(args) => Box::pin(commands::drill::run(*args, &options, output)).await,
+        Command::Docs(args) => commands::docs::run(&args, output),
         Command::Completions(args) => commands::manual::completions(&args, Cli::command(), output),
         Command::Man(args) => commands::manual::man(&args, Cli::command()),
         Command::Version => match output.format {
@@ -260,7 +262,7 @@ mod tests {
 
     #[test]
     fn the_help_is_short_and_ends_with_the_options_of_every_command() {
-        for (line, lines_max) in [("help", 37), ("-h", 37), ("kv get -h", 24), ("kv load -h", 34), ("start -h", 50)] {
+        for (line, lines_max) in [("help", 38), ("-h", 38), ("kv get -h", 24), ("kv load -h", 34), ("start -h", 50)] {
             let help = parse_loosely(line).unwrap_err().to_string();
             assert!(help.lines().count() <= lines_max, "{line}: {help}");
             assert!(

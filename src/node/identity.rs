@@ -86,7 +86,7 @@ pub enum DataDirError {
     #[error(
         "the data directory {path}: {bad}. With a part of its files, this node could lose acknowledged writes, so it has \
          changed nothing and does not start. Mount or put back that part; if it is lost, see \"A part is missing\" in \
-         docs/operate/replace-a-node.md"
+         docs/operate/replace-a-node.md (`meridian docs replace-a-node#a-part-is-missing`)"
     )]
     Part {
         /// Directory.

@@ -100,7 +100,8 @@ impl Process {
         if !alive.is_empty() {
             let alive = names(alive.into_iter());
             return Err(format!(
-                "a cluster can continue from one node only, and {alive} can be reached too; see \"Lost majority\" in docs/operate/operations.md"
+                "a cluster can continue from one node only, and {alive} can be reached too; see \"Lost majority\" in \
+                 docs/operate/operations.md (`meridian docs operations#lost-majority`)"
             ));
         }
         let silence =

@@ -1,7 +1,8 @@
 #!/usr/bin/env bash
-# Installs the packages of deploy/package.sh in empty places, and stores a row with each.
+# Installs the packages of deploy/package.sh in empty places, and stores a row with each. The kind `git` is `cargo install` from the
+# last commit, with the profile $PROFILE (default: release).
 #
-#   tests/manual/packages.sh [FOLDER [KIND...]]      (default: target/packages archive debian wheels npm crates source)
+#   tests/manual/packages.sh [FOLDER [KIND...]]      (default: target/packages archive debian wheels npm crates source git)
 #
 # The archive and the Debian package need root, for chroot and namespaces, and ip, dnsmasq and debootstrap (in Debian: iproute2,
 # dnsmasq-base, debootstrap). The others need python3-venv, npm, cargo and their registries. The source package is not compiled.
@@ -13,7 +14,7 @@ die() { say "error: $*"; exit 1; }
 FOLDER=$(realpath -m "${1:-$ROOT/target/packages}")
 [ -f "$FOLDER/SHA256SUMS" ] || die "there are no packages in $FOLDER; deploy/package.sh makes them"
 kinds=("${@:2}")
-[ $# -gt 1 ] || kinds=(archive debian wheels npm crates source)
+[ $# -gt 1 ] || kinds=(archive debian wheels npm crates source git)
 
 DIR=$(mktemp -d)
 started=()
@@ -58,6 +59,22 @@ store_row() { # HOST COMMAND...
   [ "$("${@:2}" --endpoints "$1:$port" --deadline 1m --output plain kv get "$1")" = 1987 ] || die "the row was not read through $1"
 }
 
+# Runs the commands of README.md that work on rows, and prints the page that an alert names.
+check_readme_and_manual() { # COMMAND...
+  local words named
+  while read -ra words; do
+    "$@" --endpoints "127.0.0.1:$port" --deadline 1m "${words[@]}" >said </dev/null || die "README.md: ${words[*]}"
+  done < <(sed -n 's/ *#.*//; s/^meridian \(kv .*\)/\1/p' "$ROOT/README.md")
+  grep -q 1987 said || die "the last example of README.md has not read its row"
+  named=$(grep -A6 'alert: MeridianDiskFull' "$ROOT/deploy/monitoring/alerts.yaml" | grep -o 'docs/[a-z/-]*\.md')
+  "$@" docs "$named" | cmp - "$ROOT/$named" || die "meridian docs does not print $named"
+}
+
+has_site() { # FOLDER
+  grep -q 'id="full-disk"' "$1/docs/operate/operations.html" || die "$1 lacks the manual"
+  compgen -G "$1/searchindex*.js" >/dev/null || die "$1 has no search"
+}
+
 # The root folder has no libraries, and the network has only loopback.
 check_archive() {
   need ip dnsmasq
@@ -75,6 +92,8 @@ check_archive() {
     --host-record=in-dns.test,127.0.0.1
   started+=("$(cat dns.pid)")
   for host in in-hosts in-dns.test in-dns; do store_row $host "${inside[@]}" chroot . /meridian; done
+  has_site manual
+  check_readme_and_manual "${inside[@]}" chroot . /meridian
 }
 
 check_debian() {
@@ -87,6 +106,17 @@ check_debian() {
   has_licences root/usr/share/doc/meridian/copyright
   start_cluster chroot --userspec meridian:meridian root meridian
   store_row 127.0.0.1 chroot root meridian
+  has_site root/usr/share/doc/meridian/manual
+  check_readme_and_manual chroot root meridian
+  # shellcheck disable=SC2016 # these are Perl's variables
+  chroot root perl -e 'do "/etc/needrestart/conf.d/meridian.conf"; exit !grep { "meridian.service" =~ $_ } keys %{$nrconf{override_rc}}' ||
+    die "needrestart would restart the node"
+}
+
+check_git() {
+  cargo install --quiet --locked --git "file://$ROOT" --profile "${PROFILE:-release}" --root . meridian
+  start_cluster bin/meridian
+  check_readme_and_manual bin/meridian
 }
 
 check_wheels() {

@@ -5,6 +5,20 @@ use std::path::{Path, PathBuf};
 
 /// Most words of a page, counted as `wc -w` does. A longer page has more than one topic.
 const PAGE_WORDS_MAX: usize = 2_500;
+/// Most words of the manual, without its generated pages.
+const MANUAL_WORDS_MAX: usize = 50_000;
+const GENERATED: [&str; 4] = ["configuration.md", "alerts.md", "findings.md", "metrics.md"];
+/// The pages that may name releases and feature levels.
+const ABOUT_RELEASES: [&str; 8] = [
+    "upgrade.md",
+    "releases.md",
+    "older-releases.md",
+    "compatibility.md",
+    "formats.md",
+    "contributing.md",
+    "testing.md",
+    "glossary.md",
+];
 
 fn pages(folder: &Path, into: &mut Vec<PathBuf>) {
     for entry in std::fs::read_dir(folder).unwrap() {
@@ -93,6 +107,53 @@ fn no_page_is_too_long() {
     files.retain(|file| !file.ends_with("docs/operate/configuration.md"));
     files.retain(|file| std::fs::read_to_string(file).unwrap().split_whitespace().count() > PAGE_WORDS_MAX);
     assert!(files.is_empty(), "these pages have more than {PAGE_WORDS_MAX} words: {files:#?}");
+}
+
+/// The pages of the manual without the generated ones and some others, each with its text.
+fn manual_without(others: &[&str]) -> Vec<(PathBuf, String)> {
+    let mut files = vec![root().join("CONSISTENCY.md")];
+    pages(&root().join("docs"), &mut files);
+    files.retain(|file| GENERATED.iter().chain(others).all(|name| !file.ends_with(name)));
+    files.into_iter().map(|file| (file.clone(), std::fs::read_to_string(file).unwrap())).collect()
+}
+
+#[test]
+fn the_manual_stays_short() {
+    let words: usize = manual_without(&[]).iter().map(|(_, text)| text.split_whitespace().count()).sum();
+    assert!(words <= MANUAL_WORDS_MAX, "the manual has {words} words; say each thing once");
+}
+
+/// The first words of a page that name a feature level or a release of Meridian. Code is left out.
+fn aside_in(page: &str) -> Option<String> {
+    let prose = page.split("```").step_by(2).collect::<String>().to_lowercase();
+    // The number of a step is no word.
+    let lines = prose
+        .lines()
+        .map(|line| line.trim_start_matches(|c: char| c.is_ascii_digit()).strip_prefix(". ").unwrap_or(line));
+    let words: Vec<&str> =
+        lines.flat_map(str::split_whitespace).map(|word| word.trim_matches(|c: char| !c.is_alphanumeric())).collect();
+    let is_release =
+        |word: &str| word.strip_prefix("0.").is_some_and(|minor| minor.parse::<u8>().is_ok_and(|minor| minor < 7));
+    let is_aside = |three: &&[&str]| match three {
+        [_, _, "s" | "ms" | "mib" | "gib" | "gb"] => false,
+        [level, number, _] if ["level", "levels"].contains(level) || level.ends_with("#feature-levels") => {
+            number.parse::<u8>().is_ok()
+        }
+        ["release" | "since" | "before" | "to" | "of" | "in" | "with" | "from", release, _] => is_release(release),
+        _ => false,
+    };
+    words.windows(3).find(is_aside).map(|three| three.join(" "))
+}
+
+#[test]
+fn ordinary_pages_describe_only_this_release() {
+    for (file, text) in manual_without(&ABOUT_RELEASES) {
+        assert_eq!(aside_in(&text), None, "{}: this belongs into docs/operate/upgrade.md", file.display());
+    }
+    for aside in ["From [feature level](upgrade.md#feature-levels) 5 on, it", "Nodes up to 0.4 ignore it."] {
+        assert!(aside_in(aside).is_some(), "{aside}");
+    }
+    assert_eq!(aside_in("It expires up to 0.2 s late, with etcd 3.4 or later."), None);
 }
 
 #[test]

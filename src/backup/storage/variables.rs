@@ -83,8 +83,8 @@ impl Variables {
         if half(&SIGN_INS[0]).is_none() && SIGN_INS.iter().any(|names| names.iter().all(|name| self.has(name))) {
             return Ok(());
         }
-        let none =
-            "S3 needs AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY; docs/operate/backup.md has other ways to sign in";
+        let none = "S3 needs AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY; docs/operate/backup.md \
+             (`meridian docs backup`) has other ways to sign in";
         Err(SIGN_INS.iter().find_map(half).unwrap_or_else(|| none.to_owned()))
     }
 

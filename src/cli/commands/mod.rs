@@ -7,6 +7,7 @@ pub mod check;
 pub mod cluster;
 pub mod deploy;
 pub mod dev;
+pub mod docs;
 pub mod drill;
 pub mod etcd;
 pub mod keyspace;

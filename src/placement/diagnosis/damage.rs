@@ -89,7 +89,10 @@ fn stopped(view: &View<'_>, node: NodeId, checks: &Checks) -> Option<Finding> {
     let found = match unsound {
         Some(partition) => {
             let name = words::partitions(&[partition.id]);
-            let details = format!("Nothing is deleted while {name} has no sound majority; see docs/operate/damage.md");
+            let details = format!(
+                "Nothing is deleted while {name} has no sound majority; see docs/operate/damage.md \
+                 (`meridian docs damage`)"
+            );
             Kind::ReplicaDamaged.finding(what, choices(view, partition), details)
         }
         None if checks.only_reports => {
@@ -141,7 +144,8 @@ fn disputed(view: &View<'_>) -> Option<Finding> {
         DRIVER => "Stop all nodes but one, and run `meridian cluster recover` there".to_owned(),
         id => format!("Choose one with `meridian partition recover {id} --from NODE`, or restore a backup"),
     };
-    let details = "All of them still answer, and nothing is deleted; see docs/operate/damage.md";
+    let details = "All of them still answer, and nothing is deleted; see docs/operate/damage.md \
+                   (`meridian docs damage`)";
     Some(Kind::ReplicasDiffer.finding(what, action, details).on(&view.live(first)).of(&ids))
 }
 

@@ -149,10 +149,12 @@ pub(super) fn repair(view: &View<'_>, stopped: &[&Partition]) -> String {
     let members: BTreeSet<NodeId> = stopped.iter().flat_map(|partition| nodes_of(partition)).collect();
     let hung = Vec::from_iter(&members & &view.hung);
     if all.is_empty() && hung.iter().any(|node| view.has_lost_files(*node)) {
-        return "See \"Lost files\" in docs/operate/host-checks.md".to_owned();
+        return "See \"Lost files\" in docs/operate/host-checks.md (`meridian docs host-checks#lost-files`)".to_owned();
     }
     if all.is_empty() && stopped.iter().any(|partition| !view.damaged(partition).is_empty()) {
-        return "See \"No sound majority\" in docs/operate/damage.md".to_owned();
+        return "See \"No sound majority\" in docs/operate/damage.md \
+                (`meridian docs damage#no-sound-majority`)"
+            .to_owned();
     }
     if all.is_empty() && !hung.is_empty() {
         return format!("Check the {} of {}", verb(hung.len(), "disk", "disks"), words::all_of(&hung));
@@ -201,7 +203,9 @@ fn no_quorum(view: &View<'_>, figures: &Figures) -> Option<Finding> {
 fn without_driver(view: &View<'_>) -> String {
     match Vec::from_iter(&view.alive).as_slice() {
         [only] => format!("If the nodes never come back, `meridian cluster recover` continues from {only} alone"),
-        _ => "If the nodes never come back, see \"Lost majority\" in docs/operate/operations.md".to_owned(),
+        _ => "If the nodes never come back, see \"Lost majority\" in docs/operate/operations.md \
+              (`meridian docs operations#lost-majority`)"
+            .to_owned(),
     }
 }
 
@@ -270,7 +274,8 @@ fn disk_full(view: &View<'_>) -> Option<Finding> {
         }
     };
     let what = format!("the {disk} of {} {is} full: {effect}", words::all_of(&full));
-    let details = "Delete no file of a node; see \"Full disk\" in docs/operate/operations.md";
+    let details = "Delete no file of a node; see \"Full disk\" in docs/operate/operations.md \
+                   (`meridian docs operations#full-disk`)";
     let action = "Remove other files from the disk, delete rows, or add nodes";
     Some(Kind::DiskFull.finding(what, action, details).at(level).on(&full).of(&stopped))
 }

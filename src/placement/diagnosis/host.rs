@@ -53,7 +53,8 @@ fn one(view: &View<'_>, fault: Kind) -> Option<Finding> {
     let found = match fault {
         Kind::FilesLost if view.map.partition_table().values().any(|one| needs_lost_files(view, one)) => {
             let action = "Stop no node: first save the rows with `meridian backup create TARGET --from-memory --users`";
-            let details = "Some rows may exist only in memory; see \"Lost files\" in docs/operate/host-checks.md";
+            let details = "Some rows may exist only in memory; see \"Lost files\" in docs/operate/host-checks.md \
+                           (`meridian docs host-checks#lost-files`)";
             fault.finding(what, action, details)
         }
         Kind::FilesLost => {
@@ -73,7 +74,8 @@ fn one(view: &View<'_>, fault: Kind) -> Option<Finding> {
 const fn advice(fault: Kind) -> (&'static str, &'static str) {
     const MORE_FILES: &str =
         "Find the program that leaks connections, or allow more open files (ulimit -n, LimitNOFILE=)";
-    const RENEW: &str = "Renew it: see \"Renew certificates\" in docs/operate/security.md";
+    const RENEW: &str = "Renew it: see \"Renew certificates\" in docs/operate/security.md \
+                         (`meridian docs security#renew-certificates`)";
     match fault {
         Kind::DiskUnchecked => ("Check the disk and the permissions", "Lost files and a full disk can go unnoticed"),
         Kind::OwnerUnwritten => (
@@ -106,7 +108,7 @@ const fn advice(fault: Kind) -> (&'static str, &'static str) {
             "Lower the setting, or give the node more memory",
             "The kernel would kill the node before it refuses writes",
         ),
-        _ => ("", "See docs/operate/host-checks.md"),
+        _ => ("", "See docs/operate/host-checks.md (`meridian docs host-checks`)"),
     }
 }
 

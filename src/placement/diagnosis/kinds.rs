@@ -241,7 +241,7 @@ kinds! {
     /// Below feature level 4, nodes without a replica of the store refuse watches of etcd's API.
     EtcdWatchesRefused = "etcd_watches_refused", "upgrade.md#feature-levels", Warning => None;
     /// Shared roles or `root` give permissions across etcd stores.
-    EtcdRolesCross = "etcd_roles_cross", "../use/etcd-users.md#shared-roles", Warning => None;
+    EtcdRolesCross = "etcd_roles_cross", "upgrade.md#shared-roles", Warning => None;
     /// Clients use the default etcd store under names that no user has.
     EtcdNamesUnknown = "etcd_names_unknown", "../use/etcd-users.md#unknown-names-in-an-open-cluster", Warning => None;
 }

@@ -90,7 +90,7 @@ fn quorum(view: &View<'_>, partition: &Partition) -> Option<String> {
         let lost = if driver && partition.id != DRIVER {
             format!("`meridian partition recover {}` says what can be saved", partition.id)
         } else {
-            "see \"Lost majority\" in docs/operate/operations.md".to_owned()
+            "see \"Lost majority\" in docs/operate/operations.md (`meridian docs operations#lost-majority`)".to_owned()
         };
         let (able, all) = (view.able(partition).len(), partition.members.len());
         let action = repair(view, &[partition]);

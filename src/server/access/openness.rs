@@ -43,7 +43,7 @@ fn warnings(listens_on: IpAddr, accepts_plain: bool, accepts_anonymous: bool) ->
     const PLAIN: &str = "the nodes accept plain connections: others in the network can read and change what is sent; see \
                          `meridian cluster encrypt`";
     const ANONYMOUS: &str = "requests without a token are accepted: whoever can reach a node can use the cluster; see \
-                             \"Users\" in docs/operate/security.md";
+                             \"Users\" in docs/operate/security.md (`meridian docs security#users`)";
     let found =
         [(accepts_plain, Kind::PlainConnections, PLAIN), (accepts_anonymous, Kind::AnonymousRequests, ANONYMOUS)];
     let found = found.into_iter().filter(|(is_open, ..)| *is_open && !listens_on.is_loopback());

@@ -30,7 +30,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "The cluster has an outage: {{ $labels.kind }}"
-          description: "`meridian cluster doctor` says what to do. See docs/operate/findings.md."
+          description: "`meridian cluster doctor` says what to do. See docs/operate/findings.md (`meridian docs findings`)."
       - alert: MeridianProblem
         expr: >
           max by (kind) (meridian_findings{level=~"problem|starting",
@@ -39,7 +39,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The cluster has a problem: {{ $labels.kind }}"
-          description: "`meridian cluster doctor` says what to do. See docs/operate/findings.md."
+          description: "`meridian cluster doctor` says what to do. See docs/operate/findings.md (`meridian docs findings`)."
       # This also fires if findings take turns, or if the node with the fault is no target of Prometheus.
       - alert: MeridianUnhealthy
         expr: max(meridian_findings{level=~"outage|problem|starting"}) > 0
@@ -107,7 +107,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "The memory of {{ $labels.instance }} is full: its partitions accept only reads and deletes"
-          description: Delete rows, or add nodes. See "Full memory" in docs/operate/operations.md.
+          description: Delete rows, or add nodes. See "Full memory" in docs/operate/operations.md (`meridian docs operations#full-memory`).
       - alert: MeridianRequestsRefused
         expr: sum by (instance, budget) (rate(meridian_admission_rejected_total[5m])) > 1
         for: 5m
@@ -135,7 +135,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "The disk of {{ $labels.instance }} is full: its replicas fall behind, or their partitions accept only reads and deletes"
-          description: Delete no file of the node. See "Full disk" in docs/operate/operations.md.
+          description: Delete no file of the node. See "Full disk" in docs/operate/operations.md (`meridian docs operations#full-disk`).
       - alert: MeridianClockWrong
         expr: abs(meridian_clock_ahead_seconds) > 60
         for: 5m
@@ -156,7 +156,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "A sync on {{ $labels.instance }} has not returned for {{ $value | humanizeDuration }}"
-          description: See "Hung disk" in docs/operate/operations.md.
+          description: See "Hung disk" in docs/operate/operations.md (`meridian docs operations#hung-disk`).
       - alert: MeridianLinkFull
         expr: meridian_link_full_seconds > 4
         for: 5m
@@ -202,75 +202,75 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.instance }} refuses clients, because it has too many open files"
-          description: "`meridian cluster doctor` names the cause. See docs/operate/host-checks.md."
+          description: "`meridian cluster doctor` names the cause. See docs/operate/host-checks.md (`meridian docs host-checks`)."
       - alert: MeridianDescriptorsLow
         expr: meridian_host_fault{kind="descriptors_low"} == 1
         for: 5m
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} has few file descriptors left"
-          description: "`meridian cluster doctor` names the cause. See docs/operate/host-checks.md."
+          description: "`meridian cluster doctor` names the cause. See docs/operate/host-checks.md (`meridian docs host-checks`)."
       - alert: MeridianCertificateExpired
         expr: meridian_host_fault{kind="certificate_expired"} == 1
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.instance }} has an expired certificate or CA"
-          description: "`meridian cluster doctor` names the cause. See docs/operate/host-checks.md."
+          description: "`meridian cluster doctor` names the cause. See docs/operate/host-checks.md (`meridian docs host-checks`)."
       - alert: MeridianTlsFilesUnusable
         expr: meridian_host_fault{kind="tls_files_unusable"} == 1
         for: 5m
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} could not start again with its TLS files"
-          description: "`meridian cluster doctor` names the cause. See docs/operate/host-checks.md."
+          description: "`meridian cluster doctor` names the cause. See docs/operate/host-checks.md (`meridian docs host-checks`)."
       - alert: MeridianWildcardCertificate
         expr: meridian_host_fault{kind=~"wildcard_certificate|wildcards_accepted"} == 1
         for: 1h
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} takes wildcard certificates for nodes"
-          description: "`meridian cluster doctor` names the cause. See docs/operate/host-checks.md."
+          description: "`meridian cluster doctor` names the cause. See docs/operate/host-checks.md (`meridian docs host-checks`)."
       - alert: MeridianNameLookups
         expr: meridian_host_fault{kind="name_lookups"} == 1
         for: 2m
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} has slow or failing look-ups of names"
-          description: "`meridian cluster doctor` names the cause. See docs/operate/host-checks.md."
+          description: "`meridian cluster doctor` names the cause. See docs/operate/host-checks.md (`meridian docs host-checks`)."
       # Looks back, because the node is gone between its starts.
       - alert: MeridianUncleanStarts
         expr: max_over_time(meridian_host_fault{kind="unclean_starts"}[5m]) == 1
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.instance }} is killed or crashes again and again"
-          description: See "Unclean starts" in docs/operate/host-checks.md.
+          description: See "Unclean starts" in docs/operate/host-checks.md (`meridian docs host-checks#unclean-starts`).
       - alert: MeridianRepeatedDamage
         expr: max(meridian_findings{kind="repeated_damage"}) > 0
         labels: { severity: warning }
         annotations:
           summary: A machine damages data again and again
-          description: "`meridian cluster doctor` names it. See docs/operate/damage.md."
+          description: "`meridian cluster doctor` names it. See docs/operate/damage.md (`meridian docs damage`)."
       - alert: MeridianMemoryLimit
         expr: meridian_host_fault{kind="memory_limit"} == 1
         for: 5m
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} has less memory than memory.bytes_max"
-          description: "`meridian cluster doctor` names the cause. See docs/operate/host-checks.md."
+          description: "`meridian cluster doctor` names the cause. See docs/operate/host-checks.md (`meridian docs host-checks`)."
       - alert: MeridianCheckFailed
         expr: meridian_host_fault{kind=~"disk_unchecked|check_failed"} == 1
         for: 5m
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} cannot check its surroundings ({{ $labels.kind }})"
-          description: "`meridian cluster doctor` names the cause. See docs/operate/host-checks.md."
+          description: "`meridian cluster doctor` names the cause. See docs/operate/host-checks.md (`meridian docs host-checks`)."
       - alert: MeridianOwnerUnwritten
         expr: meridian_host_fault{kind="owner_unwritten"} == 1
         for: 5m
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} could not write its owner.json"
-          description: "`meridian cluster doctor` names the cause. See docs/operate/replace-a-node.md."
+          description: "`meridian cluster doctor` names the cause. See docs/operate/replace-a-node.md (`meridian docs replace-a-node`)."
       - alert: MeridianConnectionsRefused
         expr: rate(meridian_connections_refused_total[5m]) > 0
         for: 15m
@@ -309,7 +309,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: Prometheus knows of no backups
-          description: No backup is scheduled, or the node exporter does not read its metric. See docs/operate/backup.md.
+          description: No backup is scheduled, or the node exporter does not read its metric. See docs/operate/backup.md (`meridian docs backup`).
       # In Kubernetes, `backup follow` has no metric. But it ends when it is ten minutes behind.
       - alert: MeridianBackupFollowStopped
         expr: >-

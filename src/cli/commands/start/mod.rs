@@ -238,7 +238,8 @@ fn open_warning(address: SocketAddr, accepts_plain: bool) -> Option<String> {
     (accepts_plain && !address.ip().is_loopback()).then(|| {
         format!(
             "everybody who can connect to {address} can read and change all rows, because this node accepts plain connections; \
-             docs/operate/security.md says how to encrypt them, and --insecure silences this warning"
+             docs/operate/security.md \
+             (`meridian docs security`) says how to encrypt them, and --insecure silences this warning"
         )
     })
 }
