@@ -102,6 +102,10 @@ pub(super) struct Difference {
 }
 
 pub(super) async fn find(source: &Source, plan: &Plan) -> Result<Vec<Difference>, Failure> {
+    // Without copied users, the import may lack the role root, which some releases need for `Status`.
+    if plan.users.is_empty() {
+        return Ok(Vec::new());
+    }
     let status = source.call::<_, pb::StatusResponse>("Maintenance/Status", &pb::Empty {}).await?;
     let version = status.map(|status| status.version).unwrap_or_default();
     let applies = |rule: &&Rule| match rule.from {

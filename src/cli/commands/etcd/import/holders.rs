@@ -18,7 +18,7 @@ use std::{collections::BTreeMap, time::Duration};
 use tokio::time::Instant;
 
 /// The import waits until leases with at most this TTL are abandoned. Kubernetes gives its events an hour, and never renews them.
-pub(super) const AWAITED_TTL_MAX_S: i64 = 120;
+const AWAITED_TTL_MAX_S: i64 = 120;
 /// etcd rounds the remaining TTL down, and the clocks of two machines drift.
 const MARGIN_S: i64 = 2;
 

@@ -71,7 +71,7 @@ pub struct Import {
     /// Keep the store current until Ctrl-C, and leave it closed; a later run without --follow opens it
     #[arg(long)]
     follow: bool,
-    /// Open the store only if no client has written to the etcd for this time, and none renews a lease; 0s checks neither
+    /// Open the store only if no client has written to the etcd for this time, and none renews a lease; 0s waits for neither
     // Kubernetes and Patroni write at least every 10 s while they run.
     #[arg(long, value_name = "DURATION", value_parser = patience, default_value = "12s", conflicts_with = "follow")]
     idle: Duration,
@@ -140,8 +140,11 @@ async fn work(args: &Import, steps: &mut Steps<'_>) -> Result<Report, Failure> {
         )));
     }
     steps.stay_idle(&mut changes, idle_since + args.idle).await?;
-    // With `--idle 0s`, the operator knows that the etcd has no clients.
-    let doubtful = if args.idle.is_zero() { Vec::new() } else { steps.await_holders(&mut changes).await? };
+    let readings = match args.idle.is_zero() {
+        true => std::mem::take(&mut steps.first_readings),
+        false => steps.await_holders(&mut changes).await?,
+    };
+    let doubtful = readings.doubtful(steps.source).await?;
     steps.progress.set("copying the users and roles".to_owned());
     let mut users = Plan::make(steps.source, &steps.target, &args.rename_user).await?;
     users.apply(&steps.target).await?;

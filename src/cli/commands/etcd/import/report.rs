@@ -2,7 +2,7 @@
 
 use super::{
     differences::{self, Difference},
-    holders::{AWAITED_TTL_MAX_S, Doubtful},
+    holders::Doubtful,
     protection::Protection,
     steps::Steps,
     target::{Target, insist},
@@ -99,8 +99,7 @@ impl Report {
         }
         if self.doubtful_leases > 0 {
             warnings.push(format!(
-                "no renewal was due yet for {} with a TTL above {AWAITED_TTL_MAX_S} s. Stop the etcd, so that no forgotten \
-                 client keeps a lease there",
+                "no renewal was due yet for {}, so a client may still live. Stop the etcd before you switch",
                 counted(self.doubtful_leases, "lease")
             ));
         }

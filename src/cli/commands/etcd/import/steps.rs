@@ -2,7 +2,7 @@
 
 use super::{
     changes::Changes,
-    holders::{self, Doubtful, Readings},
+    holders::{self, Readings},
     leases::Leases,
     pass::{self, Oversized, Pass},
     progress::Progress,
@@ -126,9 +126,8 @@ impl Steps<'_> {
         self.wait(changes, until, "writes to the etcd").await
     }
 
-    /// Stays current until the leases with a short TTL are abandoned. Fails if a client renews a lease. Returns the other leases
-    /// that may have a holder.
-    pub(super) async fn await_holders(&mut self, changes: &mut Changes) -> Result<Vec<Doubtful>, Failure> {
+    /// Stays current until the leases with a short TTL are abandoned. Fails if a client renews a lease. Returns the last readings.
+    pub(super) async fn await_holders(&mut self, changes: &mut Changes) -> Result<Readings, Failure> {
         let mut readings = Readings::default();
         for _ in 0..READINGS_MAX {
             readings = Readings::take(self.source).await?;
@@ -138,7 +137,7 @@ impl Steps<'_> {
             let Some(until) = readings.awaited_until() else { break };
             self.wait(changes, until, "renews a lease").await?;
         }
-        readings.doubtful(self.source).await
+        Ok(readings)
     }
 
     async fn still_held(&self, lease: i64) -> Result<Failure, Failure> {

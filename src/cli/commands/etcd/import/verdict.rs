@@ -42,7 +42,7 @@ impl Missing {
         let locks: Vec<(i64, &String)> = doubtful.iter().filter_map(|one| Some((one.id, one.lock.as_ref()?))).collect();
         let (first, _) = locks.first()?;
         let why = format!(
-            "the holders of {} may still live: their leases last so long that no renewal was due yet. Stop the etcd, or check that \
+            "the holders of {} may still live, because no renewal of their leases was due yet. Stop the etcd, or check that \
              the remaining TTL falls below half there",
             some_of(locks.iter().map(|(_, key)| *key))
         );
