@@ -176,13 +176,20 @@ pub enum StartError {
 }
 
 impl StartError {
+    /// Adds systemd's setting to an error about a read-only folder.
+    fn with_writable_folders(self, config: &NodeConfig) -> Self {
+        match &self {
+            Self::DataDir(DataDirError::Io { source, .. }) | Self::Log { source, .. }
+                if source.kind() == io::ErrorKind::ReadOnlyFilesystem =>
+            {
+                Self::ReadOnly { cause: Box::new(self), folders: host::real_folders(&config.data) }
+            }
+            _ => self,
+        }
+    }
+
     /// Adds the command that repairs the node to an error about damaged or read-only files.
     fn with_remedy(self, config: &NodeConfig) -> Self {
-        if let Self::DataDir(DataDirError::Io { source, .. }) | Self::Log { source, .. } = &self
-            && source.kind() == io::ErrorKind::ReadOnlyFilesystem
-        {
-            return Self::ReadOnly { cause: Box::new(self), folders: host::real_folders(&config.data) };
-        }
         let is_damage = match &self {
             Self::DataDir(DataDirError::Damaged { .. }) => true,
             Self::DataDir(DataDirError::Part { bad, .. }) => bad.flaw != meridian_node::identity::parts::Flaw::Missing,
@@ -190,7 +197,7 @@ impl StartError {
             _ => false,
         };
         if !is_damage {
-            return self;
+            return self.with_writable_folders(config);
         }
         let data = std::path::absolute(&config.data).unwrap_or_else(|_| config.data.clone());
         let address = shell_word(&config.advertised_at(config.listen));

@@ -91,6 +91,8 @@ fn each_page_that_a_message_or_an_alert_names_is_printed() {
 fn words_find_sections_and_a_miss_says_what_to_try() {
     assert_eq!(first("LOST majority")["name"], "operations#lost-majority");
     assert!(docs("quorum").unwrap().contains("Also in:\n  meridian docs "));
+    let of_table = first("findings.md wildcard")["text"].to_string();
+    assert!(of_table.contains("`wildcard_certificate`") && !of_table.contains("`no_quorum`"), "{of_table}");
     assert_eq!(first("backup.md timer")["path"], "docs/operate/backup.md");
     assert!(docs("MeridianLinkFul1").unwrap_err().contains("try `meridian docs MeridianLinkFull`"));
     assert!(docs("backup#nothing").unwrap_err().contains("backup#monitoring"));

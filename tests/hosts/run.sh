@@ -145,12 +145,22 @@ up_after_wipe_keeps_the_package() {
   on h1 'grep -q override_rc /etc/needrestart/conf.d/meridian.conf'
 }
 
+# The systemd unit makes such a link's target read-only.
+a_log_on_a_read_only_disk_names_the_setting() {
+  mkdir -p linked disk
+  mount -t tmpfs -o ro tmpfs disk
+  ln -s "$PWD/disk" linked/log
+  "$MERIDIAN" start --data linked --listen 127.0.0.1:7170 >linked.log 2>&1 &
+  eventually gives 1 "ReadWritePaths=\"$PWD/linked\" \"$PWD/disk\"" "$MERIDIAN" init --replicas 1
+  kill $!
+}
+
 prepare_lab
 for number in 1 2 3; do boot $number; done
 for step in a_firewall_between_later_hosts_is_found roll_cures_full_memory a_failed_setting_is_not_spread \
   backups_work_on_a_fresh_disk_and_keep_their_key an_older_folder_changes_nothing_until_it_fetches two_folders_cannot_work_at_once \
   no_node_is_drained_beside_a_full_disk a_retired_ca_does_not_come_back wipe_keeps_the_ca_and_the_description \
-  up_after_wipe_keeps_the_package; do
+  up_after_wipe_keeps_the_package a_log_on_a_read_only_disk_names_the_setting; do
   $step
   echo "$step: ok at $SECONDS s"
 done

@@ -403,7 +403,10 @@ impl Process {
             let (engine, snapshots) = (Arc::new(MemoryLog::immediate()), Arc::new(MemorySnapshots::default()));
             return Ok((raft::Storage { engine, snapshots }, None));
         };
-        open_storage(data, self.control.clone(), read).map(|(storage, progress)| (storage, Some(progress)))
+        let opened = open_storage(data, self.control.clone(), read);
+        // A new node opens them only when it joins, long after its start.
+        let (storage, progress) = opened.map_err(|error| error.with_writable_folders(&self.config))?;
+        Ok((storage, Some(progress)))
     }
 
     fn disk(&self, syncs: Arc<SyncTimes>, data: &DataDir) -> node::Disk {

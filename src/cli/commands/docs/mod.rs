@@ -118,7 +118,10 @@ fn search(mut words: Vec<String>) -> Result<(Vec<Found>, Vec<Section>), Failure>
         return Err(Failure::NotFound(format!("the manual has nothing on \"{}\"; {next}", visible(&asked))));
     }
     let further = sections.split_off(PRINTED_MAX.min(sections.len()));
-    Ok((sections.into_iter().map(|section| Found { section, text: section.text.to_owned() }).collect(), further))
+    Ok((
+        sections.into_iter().map(|section| Found { section, text: search::excerpt(section, &words) }).collect(),
+        further,
+    ))
 }
 
 fn json_of(section: &Section, text: &str) -> serde_json::Value {

@@ -100,6 +100,15 @@ pub(super) fn sections(words: &[String], within: Option<&'static Page>) -> Vec<S
     ranked.into_iter().map(|(_, section)| section).collect()
 }
 
+/// The text to print of a section that has these words. Of a list of entries, only those with the words are of use.
+pub(super) fn excerpt(section: Section, words: &[String]) -> String {
+    let has_words = |text: &String| words.iter().all(|word| text.to_lowercase().contains(&word.to_lowercase()));
+    let is_reference = REFERENCES.contains(&section.page.name().as_str());
+    let entries = if is_reference { entries_of(section) } else { Vec::new() };
+    let texts: Vec<String> = entries.into_iter().map(|entry| entry.text).filter(has_words).collect();
+    if texts.is_empty() { section.text.to_owned() } else { texts.join("\n\n") }
+}
+
 /// The name of a page or an entry that is most like a mistyped one.
 pub(super) fn similar(typed: &str) -> Option<String> {
     let names = PAGES.iter().map(Page::name).chain(all_entries().flat_map(|entry| entry.names));
