@@ -85,6 +85,16 @@ async fn encrypted_backups_of_the_fifth_release_are_restored() {
     is_restored("0.5", "encrypted --key key").await;
 }
 
+#[tokio::test]
+async fn backups_of_the_sixth_release_are_restored() {
+    is_restored("0.6", "plain").await;
+}
+
+#[tokio::test]
+async fn encrypted_backups_of_the_sixth_release_are_restored() {
+    is_restored("0.6", "encrypted --key key").await;
+}
+
 /// Starts a node beside a copy of the backups of a release.
 fn beside_backups(name: &str) -> (NewNode, Fourth) {
     let node = NewNode::start(true);

@@ -195,6 +195,11 @@ fn commands_of_the_fifth_release_answer_as_before() {
     tour("0.5");
 }
 
+#[test]
+fn commands_of_the_sixth_release_answer_as_before() {
+    tour("0.6");
+}
+
 /// Runs commands of every kind against a new node, in the recorded order. `record.py` explains `&`.
 fn tour(name: &str) {
     let node = NewNode::start(false);

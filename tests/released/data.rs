@@ -6,7 +6,7 @@ use super::{
     fleet::{Fleet, Ports, meridian},
     fourth,
     recorded::RELEASES,
-    release, third,
+    release, sixth, third,
 };
 use bytes::Bytes;
 use meridian::{
@@ -36,7 +36,7 @@ const PATIENCE: Duration = Duration::from_secs(30);
 
 /// The state of the recorded cluster when it was stopped.
 #[derive(Deserialize)]
-struct Summary {
+pub(crate) struct Summary {
     /// Wall clock of the nodes, in milliseconds since 1970.
     wall_ms: u64,
     /// Addresses of the nodes. The stored map has these addresses.
@@ -50,10 +50,12 @@ struct Summary {
     stores: Option<fourth::Stores>,
     /// Only from the fifth release on.
     fifth: Option<fifth::Facts>,
+    /// Only from the sixth release on.
+    sixth: Option<sixth::Facts>,
 }
 
 /// Running nodes. They are killed when the test ends.
-struct Nodes {
+pub(crate) struct Nodes {
     running: Vec<Child>,
     ports: Ports,
     etcd_ports: Ports,
@@ -70,7 +72,7 @@ impl Drop for Nodes {
 
 impl Nodes {
     /// Starts nodes on recorded data, at new addresses.
-    fn start(dir: &Path, summary: &Summary, has_store: bool) -> Self {
+    pub(crate) fn start(dir: &Path, summary: &Summary, has_store: bool) -> Self {
         // Set the clocks back to the time of the recording, as sessions, rows, histories and dropped keyspaces expire.
         let now = SystemClock.wall_ms() as i64;
         let faults = dir.join("faults.toml");
@@ -103,7 +105,7 @@ impl Nodes {
         nodes
     }
 
-    fn addresses(&self) -> Vec<String> {
+    pub(crate) fn addresses(&self) -> Vec<String> {
         (0..NODES).map(|index| self.ports.address(index)).collect()
     }
 
@@ -129,7 +131,7 @@ impl Nodes {
     }
 
     /// Waits until all replicas have the same rows and sessions as in the recording.
-    async fn are_as_before(&self, summary: &Summary) {
+    pub(crate) async fn are_as_before(&self, summary: &Summary) {
         let expected: BTreeSet<_> = summary.digests.iter().map(|(id, digest)| (*id, *digest)).collect();
         let deadline = Instant::now() + PATIENCE;
         loop {
@@ -166,6 +168,11 @@ async fn data_of_the_fourth_release_is_read_completely() {
 #[tokio::test]
 async fn data_of_the_fifth_release_is_read_completely() {
     is_read_completely("0.5").await;
+}
+
+#[tokio::test]
+async fn data_of_the_sixth_release_is_read_completely() {
+    is_read_completely("0.6").await;
 }
 
 /// Whether the recording has the things that `third.py` adds.
@@ -225,6 +232,9 @@ async fn is_read_completely(name: &str) {
     }
     if let Some(fifth) = &summary.fifth {
         fifth::is_as_before(fifth, &client, &nodes.addresses().join(","), &nodes.etcd_ports.address(1)).await;
+    }
+    if let Some(sixth) = &summary.sixth {
+        sixth::is_as_before(sixth, &client).await;
     }
     if let Some(facts) = &facts {
         third::is_as_before(facts, &client, &nodes.addresses().join(","), &nodes.etcd_ports.address(0)).await;

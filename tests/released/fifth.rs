@@ -7,6 +7,7 @@ use super::{
     copy,
     fleet::{PATIENCE, eventually},
     fourth::{Etcd, INVALID_ARGUMENT},
+    recorded::RELEASES,
     release,
 };
 use meridian::client::Client;
@@ -91,8 +92,12 @@ fn common_names(user: &str, endpoints: &str) -> Value {
 
 #[test]
 fn zones_of_leaders_common_names_and_absent_keyspaces_are_restored() {
+    RELEASES[4..].iter().copied().for_each(restore_zoned_and_absent);
+}
+
+fn restore_zoned_and_absent(name: &str) {
     let node = NewNode::start(false);
-    copy(&release("0.5").join("backups"), node.folder());
+    copy(&release(name).join("backups"), node.folder());
     node.ok("backup restore zoned --users");
     assert_eq!(json_lines(&node.ok("keyspace show led -o json"))[0]["leaders_in"], json!(["b"]));
     assert_eq!(node.ok("kv scan --keyspace led -o plain"), "a\tsaved\n");
@@ -106,7 +111,8 @@ fn zones_of_leaders_common_names_and_absent_keyspaces_are_restored() {
 /// A line of `metrics.txt` has the name of a metric. If every node shows the metric, its type and its labels follow.
 #[tokio::test]
 async fn metrics_keep_their_names_types_and_labels() {
-    let recorded = fs::read_to_string(release("0.5").join("metrics.txt")).unwrap();
+    let metrics_of = |name: &&str| fs::read_to_string(release(name).join("metrics.txt")).unwrap();
+    let recorded: String = RELEASES[4..].iter().map(metrics_of).collect();
     assert!(recorded.lines().count() > 50, "the list is read");
     let source = include_str!("../../src/telemetry/lib.rs");
     let node = NewNode::start(false);
@@ -118,6 +124,9 @@ async fn metrics_keep_their_names_types_and_labels() {
         let name = words.next().unwrap();
         assert!(source.contains(&format!("\"{name}\"")), "the metric {name} is gone");
         let Some(kind) = words.next() else { continue };
+        if name.starts_with("process_") && !cfg!(target_os = "linux") {
+            continue;
+        }
         let labels = Vec::from_iter(words);
         // Gauges appear with their first measurement.
         eventually(PATIENCE, line, || async { shows(&metrics_page(&node), name, kind, &labels) }).await;

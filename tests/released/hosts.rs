@@ -58,6 +58,11 @@ fn a_cluster_that_the_fifth_release_has_deployed_goes_on() {
     goes_on("0.5");
 }
 
+#[test]
+fn a_cluster_that_the_sixth_release_has_deployed_goes_on() {
+    goes_on("0.6");
+}
+
 fn goes_on(name: &str) {
     let folder = Folder::of(name);
     let printed = folder.json("printed.json");

@@ -5,6 +5,7 @@ use super::recorded::{RELEASES, bodies, bodies_of, is_unchanged, recorded};
 use bytes::Bytes;
 use meridian::{
     kv,
+    node::Verified,
     placement::{
         Command, Loads, Map, MapDelta,
         command::{decode_answer, encode_answer},
@@ -63,6 +64,11 @@ fn requests_of_clients_and_hellos_are_unchanged() {
     }
 }
 
+#[test]
+fn results_of_checks_are_unchanged() {
+    is_unchanged(Kind::Verify, true, protobuf::<Verified>);
+}
+
 /// The reply that carries a merged partition has its size, and then a snapshot. A snapshot can also have changes for
 /// watchers. They are not part of the state, so what is written again can be shorter.
 #[test]
@@ -92,8 +98,9 @@ fn messages_without_a_codec_have_the_expected_lengths() {
     };
     all(Kind::Ping, false, |body| body.is_empty() || body[..] == [1]);
     all(Kind::LeaderNotice, false, |body| !body.is_empty() && body.len().is_multiple_of(16));
-    all(Kind::MapChange, true, |body| body.len() == 8);
-    all(Kind::SplitPoint, false, |body| body.len() == 9);
+    all(Kind::MapChange, true, |body| matches!(body.len(), 8 | 24));
+    all(Kind::MapRelay, true, |body| matches!(body.len(), 0 | 24));
+    all(Kind::SplitPoint, false, |body| matches!(body.len(), 9 | 17));
     all(Kind::SplitPoint, true, |body| body.len() >= 9 && body[0] <= 1);
     all(Kind::MergeState, false, |body| matches!(body.len(), 16 | 17));
     all(Kind::Survey, false, |body| body.len() == 8);

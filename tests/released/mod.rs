@@ -1,8 +1,8 @@
 //! Checks that data, backups, commands and programs of released versions still work. docs/operate/compatibility.md lists the promises.
 //!
 //! Each folder has the files that a release wrote, and commands and programs that it accepted. `commits` names the
-//! releases. `record.py` records the files again from the binary of a release. Unit tests in `src/` check the messages
-//! whose codecs are private, and the log of the placement driver.
+//! releases. `record.py` records the files again from the binary of a release, with the modules in `steps`. Unit tests
+//! in `src/` check the messages whose codecs are private, and the log of the placement driver.
 
 mod backups;
 mod commands;
@@ -14,6 +14,7 @@ mod messages;
 #[allow(dead_code, unused_qualifications, clippy::all, clippy::large_futures, reason = "they only have to compile")]
 mod programs;
 mod recorded;
+mod sixth;
 mod start;
 mod third;
 

@@ -21,6 +21,8 @@ mod program_3;
 mod program_4;
 #[path = "0.5/program.rs"]
 mod program_5;
+#[path = "0.6/program.rs"]
+mod program_6;
 #[path = "0.1/examples/ranges.rs"]
 mod ranges_1;
 #[path = "0.2/examples/ranges.rs"]

@@ -2,7 +2,7 @@
 """Makes the files of a release again, from its binary:
 
     pip install grpcio grpcio-tools
-    tests/released/record.py path/to/meridian tests/released/0.5 path/to/checkout
+    tests/released/record.py path/to/meridian tests/released/0.6 path/to/checkout
 
 The checkout is that of the release, by default this one. Its messages are used, and its names of metrics.
 
@@ -10,15 +10,17 @@ Three nodes talk to each other through taps that keep every frame (the hidden fl
 splits, merges, snapshots, elections and a recovery. Then it is stopped, and its data directories are kept. What a release
 has written never changes, so this runs once per release.
 
-The first release has neither leases nor watches, transactions or users, so these steps are left out for it. `third.py`,
-`fourth.py` and `fifth.py` have the steps for what those releases have added.
+The first release has neither leases nor watches, transactions or users, so these steps are left out for it. The folder
+`steps` has those for what the third and later releases have added.
 """
 import contextlib, json, os, pathlib, re, shutil, signal, subprocess, sys, tempfile, time
 
 sys.dont_write_bytecode = True
+sys.path.insert(0, str(pathlib.Path(__file__).resolve().with_name("steps")))
 import fifth  # noqa: E402
 import fourth  # noqa: E402
 import hosts  # noqa: E402
+import sixth  # noqa: E402
 import third  # noqa: E402
 from taps import Tap, write_frames  # noqa: E402
 
@@ -157,6 +159,8 @@ class Cluster:
         self.has_stores = "deploy" in commands  # as every release after the third one
         etcd_commands = subprocess.run([binary, "help", "etcd"], capture_output=True, text=True).stdout
         self.has_imports = "import" in etcd_commands  # as every release after the fourth one
+        self.has_repairs = "access" in etcd_commands  # as every release after the fifth one
+        self.settings = list(SETTINGS)
         self.unlisted = 0  # replicas of dropped keyspaces
         self.binary, self.dir = binary, pathlib.Path(tempfile.mkdtemp())
         self.nodes = [None] * NODES
@@ -182,7 +186,9 @@ class Cluster:
             words += ["--dial", f"{self.address(other)}={self.taps[index, other]}"]
         # The placement driver of the third release writes a snapshot, too. The first node keeps its whole log.
         keeps_logs = self.has_backups and index == 0
-        for setting in (one for one in SETTINGS if not (keeps_logs and one.startswith("raft.log_"))):
+        # From the sixth release on, only a node without snapshots does so.
+        defaults = ("raft.log_", "raft.snapshot_") if self.has_repairs else "raft.log_"
+        for setting in (one for one in self.settings if not (keeps_logs and one.startswith(defaults))):
             words += ["--set", setting]
         if self.has_backups:
             words += ["--etcd-listen", self.etcd_addresses()[index]]
@@ -209,6 +215,20 @@ class Cluster:
         for index in how:
             self.nodes[index].wait(PATIENCE_S)
             self.nodes[index] = None
+
+    def kill(self):
+        self.end({index: signal.SIGKILL for index, node in enumerate(self.nodes) if node})
+
+    def summary(self, digests):
+        """The fields of `Summary` in `data.rs` that every release has."""
+        wall_ms = int(time.time() * 1_000)
+        addresses = [self.address(index) for index in range(NODES)]
+        return dict(wall_ms=wall_ms, addresses=addresses, digests={str(key): digests[key] for key in sorted(digests)})
+
+    def keep_data(self, to):
+        shutil.rmtree(to, ignore_errors=True)
+        for index in range(NODES):
+            keep(self.dir / f"node{index + 1}", to / f"node{index + 1}")
 
     def run(self, at, words):
         """Runs a command against one node."""
@@ -438,7 +458,7 @@ def recover(cluster, client):
 def keep(source, to):
     """Copies a data directory, without its reserve of room, and the zeros by which a log file grows ahead."""
     shutil.copytree(source, to, ignore=shutil.ignore_patterns("RESERVE*"))
-    for file in (to / "log").glob("*.segment"):
+    for file in to.rglob("*.segment"):
         written = file.read_bytes()
         # The last bytes of an entry may be zeros, too.
         file.write_bytes(written[:len(written.rstrip(b"\0")) + 64])
@@ -513,6 +533,9 @@ def save(cluster, answers, to):
         more_commands += fifth.COMMANDS
         answers += fifth.increment_with_ttl(cluster, Client(cluster.address(0)), kv_pb2)
         facts["fifth"] = fifth.fill(cluster, admin_at(cluster.address(0)), admin_pb2)
+    if cluster.has_repairs:
+        more_commands += sixth.COMMANDS
+        facts["sixth"] = sixth.fill(cluster, Client(cluster.address(0)))
     cluster.healthy()
     commands = [cluster.run(0, words) for words in COMMANDS + more_commands]
     token = cluster.ok(0, "user add shop --read names/h --expires 3650d").strip() if cluster.has_leases else None
@@ -522,9 +545,7 @@ def save(cluster, answers, to):
     else:
         # Two are told to stop, one is not.
         cluster.end({0: signal.SIGTERM, 1: signal.SIGTERM, 2: signal.SIGKILL})
-    wall_ms = int(time.time() * 1_000)
-    addresses = [cluster.address(index) for index in range(NODES)]
-    summary = dict(wall_ms=wall_ms, addresses=addresses, digests={str(key): digests[key] for key in sorted(digests)})
+    summary = cluster.summary(digests)
     if token:
         summary["token"] = token
     (to / "summary.json").write_text(json.dumps(summary | facts, indent=2) + "\n")
@@ -538,9 +559,14 @@ def save(cluster, answers, to):
                 length >>= 7
             file.write(bytes([length]) + body)
     write_frames(to)
-    shutil.rmtree(to / "data", ignore_errors=True)
-    for index in range(NODES):
-        keep(cluster.dir / f"node{index + 1}", to / "data" / f"node{index + 1}")
+    cluster.keep_data(to / "data")
+
+
+def record_repairs(cluster, to):
+    """Keeps a second cluster, whose nodes were damaged and repaired."""
+    summary = sixth.repair(cluster)
+    cluster.keep_data(to)
+    (to / "summary.json").write_text(json.dumps(summary, indent=2) + "\n")
 
 
 def record(cluster, to):
@@ -580,6 +606,7 @@ def main():
             (to / "flags.txt").write_text(flags(cluster.binary))
             later = (third.TOUR if cluster.has_backups else []) + (fourth.TOUR if cluster.has_stores else [])
             later += fifth.TOUR if cluster.has_imports else []
+            later += sixth.TOUR if cluster.has_repairs else []
             toured = tour(cluster.binary, TOUR + later, *(["--zone", fifth.ZONES[1]] if cluster.has_imports else []))
             (to / "tour.jsonl").write_text("".join(json.dumps(ran) + "\n" for ran in toured))
         if cluster.has_backups:
@@ -598,6 +625,10 @@ def main():
             with new_node(cluster.binary, http=http) as (address, _folder):
                 source = (ROOT / "src/telemetry/lib.rs").read_text()
                 (to / "metrics.txt").write_text(fifth.metrics(cluster.binary, address, http, source))
+        if cluster.has_repairs:
+            record_repairs(Cluster(cluster.binary), to / "repaired")
+            sixth.add_rare_frames(Cluster(cluster.binary), Client, kv_pb2, to / "frames.bin")
+            sixth.list_names(ROOT, to)
     finally:
         for node in filter(None, cluster.nodes):
             node.kill()

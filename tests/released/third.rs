@@ -59,8 +59,8 @@ async fn quotas_hold(client: &Client) {
     let quotas = client.admin().quotas().await.unwrap();
     let mut limits: Vec<_> = quotas
         .iter()
-        // `fourth` checks the quotas of named stores.
-        .filter(|one| !one.keyspace.starts_with("_etcd."))
+        // `fourth` checks the quotas of named stores. `monthly` is the quota that `sixth.py` leaves for a sweep.
+        .filter(|one| !one.keyspace.starts_with("_etcd.") && one.keyspace != "monthly")
         .map(|one| (&*one.keyspace, &*one.user, one.bytes_max, one.rows_max, one.requests_per_s_max))
         .collect();
     limits.sort_unstable();

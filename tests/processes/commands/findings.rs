@@ -94,7 +94,7 @@ impl Drop for Replaced {
     }
 }
 
-/// The cluster has the feature level of the last release. With `RELEASED_PROGRAM`, the driver's leader also runs that release.
+/// The cluster has feature level 5, from before the findings. With `RELEASED_PROGRAM`, the driver's leader runs that release.
 #[tokio::test]
 #[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn followers_count_findings_whoever_leads_the_driver_and_without_a_leader() {
