@@ -83,5 +83,8 @@ mod tests {
     #[test]
     fn a_request_to_pass_on_the_map_has_these_bytes() {
         assert_eq!(Relay { node: 3, version: 9 }.encode_to_vec(), [8, 3, 16, 9]);
+        crate::recorded::is_unchanged(Kind::MapRelay, false, |body| {
+            Relay::decode(body).unwrap().encode_to_vec().into()
+        });
     }
 }

@@ -147,3 +147,14 @@ impl Service for VerifyService {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::recorded::is_unchanged;
+
+    #[test]
+    fn the_messages_of_the_releases_are_unchanged() {
+        is_unchanged(Kind::Verify, false, |body| Question::decode(body).unwrap().encode_to_vec().into());
+    }
+}

@@ -121,3 +121,15 @@ impl Service for DigestService {
         env::spawn(async move { reply.send(answer(&node, question).await.encode_to_vec().into()) });
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::recorded::is_unchanged;
+
+    #[test]
+    fn the_messages_of_the_releases_are_unchanged() {
+        is_unchanged(Kind::Digests, false, |body| Digests::decode(body).unwrap().encode_to_vec().into());
+        is_unchanged(Kind::Digests, true, |body| Digests::decode(body).unwrap().encode_to_vec().into());
+    }
+}

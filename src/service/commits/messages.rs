@@ -148,12 +148,18 @@ mod tests {
             if !request.step.is_empty() {
                 request.step = Step::decode(&request.step).unwrap().encode();
             }
+            for step in &mut request.steps {
+                *step = Step::decode(step).unwrap().encode();
+            }
             request.encode_to_vec().into()
         });
         is_unchanged(Kind::Step, true, |body| {
             let mut reply = StepReply::decode(body).unwrap();
             if !reply.vote.is_empty() {
                 reply.vote = Vote::decode(&reply.vote).unwrap().encode().into();
+            }
+            for one in reply.replies.iter_mut().filter(|one| !one.vote.is_empty()) {
+                one.vote = Vote::decode(&one.vote).unwrap().encode().into();
             }
             reply.encode_to_vec().into()
         });
