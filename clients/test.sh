@@ -36,7 +36,7 @@ fi
 "$tools/python/bin/pip" install --quiet --disable-pip-version-check --requirement "$suite/requirements.txt"
 
 export MERIDIAN_PROGRAM=${MERIDIAN_PROGRAM:-$root/target/debug/meridian}
-[ -x "$MERIDIAN_PROGRAM" ] || cargo build --manifest-path "$root/Cargo.toml"
+[ -x "$MERIDIAN_PROGRAM" ] || cargo build --profile test --manifest-path "$root/Cargo.toml"
 installed=${INSTALLED_CLIENTS:-}
 if [ -z "$installed" ]; then
   installed=$(mktemp -d)

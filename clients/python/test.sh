@@ -21,7 +21,7 @@ fi
 "$python" -m pip install --quiet --disable-pip-version-check --requirement tests/requirements.txt ||
   die "pip cannot install the packages in clients/python/tests/requirements.txt; the tests need PyPI"
 
-[ -x "$MERIDIAN_PROGRAM" ] || cargo build --manifest-path ../../Cargo.toml
+[ -x "$MERIDIAN_PROGRAM" ] || cargo build --profile test --manifest-path ../../Cargo.toml
 cargo fmt --check
 cargo build
 cp "$CARGO_TARGET_DIR/debug/libmeridian_kv.so" python/meridian_kv/_core.abi3.so

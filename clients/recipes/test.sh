@@ -7,7 +7,7 @@ root=$(cd "$here/../.." && pwd)
 die() { printf 'error: %s\n' "$*" >&2; exit 1; }
 
 export MERIDIAN_PROGRAM=${MERIDIAN_PROGRAM:-$root/target/debug/meridian}
-[ -x "$MERIDIAN_PROGRAM" ] || die "there is no $MERIDIAN_PROGRAM; run cargo build"
+[ -x "$MERIDIAN_PROGRAM" ] || die "there is no $MERIDIAN_PROGRAM; run cargo build --profile test"
 hash python3 node npm || die "the tests of the recipes need python3, node and npm"
 
 # The packages are installed again only if their lists have changed.

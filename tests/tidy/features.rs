@@ -1,5 +1,6 @@
 //! Cargo turns a feature of a library on for all code in a build. So the client library must not ask for one that changes
-//! what the library does for the rest of a program. These tests ask cargo, and compile nothing.
+//! what the library does for the rest of a program. And our commands must agree on the features, or cargo compiles a library
+//! and all crates above it again. These tests ask cargo, and compile nothing.
 
 use crate::root;
 use std::{collections::BTreeSet, fs, path::Path, process::Command};
@@ -26,16 +27,23 @@ const NOTICED: &[&str] = &[
     "uuid/fast-rng",
 ];
 
-/// All features in a build, as `library/feature`. `options` are those of `cargo tree`.
-fn features(folder: &Path, options: &str) -> BTreeSet<String> {
+/// Each crate of a build, as `name version|features`. `options` are those of `cargo tree`.
+fn crates(folder: &Path, options: &str) -> BTreeSet<String> {
     let mut cargo = Command::new(env!("CARGO"));
     cargo.args(["tree", "--offline", "--color", "never", "--prefix", "none", "--format", "{p}|{f}"]);
     let output = cargo.args(options.split(' ')).current_dir(folder).output().unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+
+    let tree = String::from_utf8(output.stdout).unwrap();
+    tree.lines().filter(|line| line.contains('|')).map(|line| line.trim_end_matches(" (*)").to_owned()).collect()
+}
+
+/// All features in a build, as `library/feature`.
+fn features(folder: &Path, options: &str) -> BTreeSet<String> {
     let mut found = BTreeSet::new();
-    for (package, list) in String::from_utf8(output.stdout).unwrap().lines().filter_map(|line| line.split_once('|')) {
+    for (package, list) in crates(folder, options).iter().filter_map(|line| line.split_once('|')) {
         let name = package.split(' ').next().unwrap();
-        found.extend(list.trim_end_matches(" (*)").split(',').map(|feature| format!("{name}/{feature}")));
+        found.extend(list.split(',').map(|feature| format!("{name}/{feature}")));
     }
     assert!(found.contains("tokio/net"), "the tree is read: {found:?}");
     found
@@ -68,9 +76,29 @@ fn our_own_program_has_no_debug_lines_in_release_builds() {
     assert!(installed.contains("tracing/release_max_level_info"));
 }
 
+/// Panics if a build has a crate that `cargo test` has not compiled with the same features.
+fn assert_reuses(tested: &BTreeSet<String>, options: &str) {
+    let mut faults = Vec::new();
+    for line in crates(&root(), options).difference(tested) {
+        let (package, features) = line.split_once('|').unwrap();
+        // The examples in the client's documentation need the root crate without the server. It has no code.
+        if !package.starts_with("meridian v") {
+            let others: Vec<_> =
+                tested.iter().filter_map(|line| line.strip_prefix(package)?.strip_prefix('|')).collect();
+            faults.push(format!("{package} has {features:?}, but {others:?} in `cargo test`"));
+        }
+    }
+    assert!(faults.is_empty(), "with {options} (see tests/features/lib.rs):\n{}", faults.join("\n"));
+}
+
 #[test]
-fn the_tests_use_the_same_tokio_and_tracing_as_the_program() {
-    let [built, tested] = ["normal", "normal,dev"].map(|edges| features(&root(), &format!("--locked --edges {edges}")));
-    let is_shared = |feature: &&String| feature.starts_with("tokio/") || feature.starts_with("tracing/");
-    assert_eq!(tested.difference(&built).find(is_shared), None, "all that depends on it would be compiled twice");
+fn the_program_and_the_tests_of_each_layer_reuse_the_libraries_of_cargo_test() {
+    let tested = crates(&root(), "--locked");
+    assert_reuses(&tested, "--locked --edges normal,build");
+
+    for entry in fs::read_dir(root().join("src")).unwrap().map(Result::unwrap) {
+        if entry.path().is_dir() {
+            assert_reuses(&tested, &format!("--locked --manifest-path src/{}/Cargo.toml", entry.file_name().display()));
+        }
+    }
 }

@@ -68,8 +68,8 @@ struct Shell {
 impl Shell {
     /// Starts a shell in `dir`, with the binary where the reader of the page has it.
     fn start(dir: &Path) -> Self {
-        fs::create_dir_all(dir.join("target/demo")).unwrap();
-        symlink(env!("CARGO_BIN_EXE_meridian"), dir.join("target/demo/meridian")).unwrap();
+        fs::create_dir_all(dir.join("target/debug")).unwrap();
+        symlink(env!("CARGO_BIN_EXE_meridian"), dir.join("target/debug/meridian")).unwrap();
         let mut command = Command::new("sh");
         command.env_clear().env("PATH", std::env::var_os("PATH").unwrap()).env("TMPDIR", dir);
         command.env("MERIDIAN_DEADLINE", format!("{}s", PATIENCE.as_secs()));
@@ -141,7 +141,7 @@ fn the_recipes_for_ranges_print_what_their_page_shows() {
     let dir = tempfile::tempdir().unwrap();
     let mut shell = Shell::start(dir.path());
     let started = shell.run(
-        "PATH=$PWD/target/demo:$PATH; mkfifo ready; meridian dev --base-port 0 -o json >ready 2>log & head -1 ready",
+        "PATH=$PWD/target/debug:$PATH; mkfifo ready; meridian dev --base-port 0 -o json >ready 2>log & head -1 ready",
     );
     let ready: serde_json::Value = serde_json::from_str(&started[0]).unwrap();
     shell.run(&format!("export MERIDIAN_ENDPOINTS={}", ready["endpoints"][0]));
