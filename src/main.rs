@@ -9,5 +9,5 @@ fn main() -> std::process::ExitCode {
     #[cfg(target_os = "linux")]
     let _refused = rustix::thread::disable_transparent_huge_pages(true);
     meridian::version::set_build(env!("MERIDIAN_VERSION"));
-    meridian::cli::main()
+    meridian::cli::main(meridian::cli::include_manual!("."))
 }

@@ -110,9 +110,11 @@ enum Command {
     Version,
 }
 
-/// Runs the command line of this process.
+/// Runs the command line of this process. `manual` comes from [`include_manual!`].
 #[must_use]
-pub fn main() -> ExitCode {
+pub fn main(manual: &'static [commands::docs::Page]) -> ExitCode {
+    commands::docs::set_pages(manual);
+
     let matches = parse_arguments().unwrap_or_else(|error| error.exit());
     let mut cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     cli.options.complete(&matches);

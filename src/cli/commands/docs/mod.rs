@@ -10,9 +10,12 @@ mod page;
 mod search;
 mod terminal;
 
+pub use page::Page;
+pub(crate) use page::set_pages;
+
 use crate::{failure::Failure, options::Format, output::Output, text::visible};
 use clap::Args;
-use page::{PAGES, Page, Section};
+use page::{Section, pages};
 use serde_json::json;
 
 /// A search prints this many sections, and names the next ones.
@@ -149,13 +152,13 @@ fn print(found: &[Found], output: &mut Output) -> Result<(), Failure> {
 
 fn list(output: &mut Output) -> Result<(), Failure> {
     match output.format {
-        Format::Json => PAGES.iter().try_for_each(|page| {
+        Format::Json => pages().iter().try_for_each(|page| {
             output.json(&json!({ "name": page.name(), "path": page.path, "heading": page.title(), "part": page.part }))
         }),
-        Format::Plain => PAGES.iter().try_for_each(|page| output.line(&page.name())),
+        Format::Plain => pages().iter().try_for_each(|page| output.line(&page.name())),
         Format::Table => {
             let mut rows = Vec::new();
-            for part in PAGES.chunk_by(|a, b| a.part == b.part) {
+            for part in pages().chunk_by(|a, b| a.part == b.part) {
                 let label = |index: usize| if index == 0 { part[0].part } else { "" }.to_owned();
                 rows.extend(
                     part.iter()

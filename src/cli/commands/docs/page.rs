@@ -2,17 +2,33 @@
 //!
 //! This reads only the Markdown that the manual uses. Headings, list items and the rows of tables begin a line.
 
+use std::sync::OnceLock;
+
+include!(concat!(env!("OUT_DIR"), "/pages.rs"));
+
+static MANUAL: OnceLock<&[Page]> = OnceLock::new();
+
+/// Sets the pages of this process. Only the first call has an effect.
+pub(crate) fn set_pages(pages: &'static [Page]) {
+    MANUAL.get_or_init(|| pages);
+}
+
 /// All pages of `docs/SUMMARY.md`, in its order.
-pub(super) const PAGES: &[Page] = include!(concat!(env!("OUT_DIR"), "/pages.rs"));
+pub(super) fn pages() -> &'static [Page] {
+    #[cfg(test)]
+    set_pages(include_manual!("../.."));
+    MANUAL.get().expect("`main` has set the pages")
+}
 
 /// A file of the manual.
 #[derive(Debug)]
-pub(super) struct Page {
+pub struct Page {
     /// The heading under which the table of contents has it.
-    pub(super) part: &'static str,
+    pub part: &'static str,
     /// Its path in a checkout, such as `docs/operate/backup.md`.
-    pub(super) path: &'static str,
-    pub(super) text: &'static str,
+    pub path: &'static str,
+    /// Its Markdown.
+    pub text: &'static str,
 }
 
 /// A heading with the text up to the next one.
@@ -42,7 +58,7 @@ impl Page {
         let name = name.trim_start_matches(['.', '/']).to_lowercase();
         let name = name.strip_suffix(".md").unwrap_or(&name);
         let suffix = format!("/{name}");
-        PAGES.iter().find(|page| {
+        pages().iter().find(|page| {
             let path = page.stem().to_lowercase();
             path == name || path.ends_with(&suffix) || path.strip_suffix("/readme") == Some(name)
         })
@@ -108,7 +124,7 @@ impl Page {
             }
         }
         let path = path.join("/");
-        PAGES.iter().find(|page| page.path == path).map(|page| (page, anchor))
+        pages().iter().find(|page| page.path == path).map(|page| (page, anchor))
     }
 }
 
@@ -166,8 +182,8 @@ mod tests {
 
     #[test]
     fn each_page_and_section_is_found_by_its_name() {
-        assert!(PAGES.len() > 50);
-        for page in PAGES {
+        assert!(pages().len() > 50);
+        for page in pages() {
             for name in [page.name(), page.path.to_owned()] {
                 assert_eq!(Page::named(&name).unwrap().path, page.path);
             }

@@ -1,6 +1,6 @@
 //! Finds the entry for a name, and the sections with some words.
 
-use super::page::{Block, PAGES, Page, Section, blocks};
+use super::page::{Block, Page, Section, blocks, pages};
 use std::cmp::Reverse;
 
 /// The pages that list names. Each row of their tables, and each item of the page of errors, is an entry.
@@ -94,7 +94,7 @@ pub(super) fn sections(words: &[String], within: Option<&'static Page>) -> Vec<S
         let in_heading = words.iter().filter(|word| heading.contains(word.as_str())).count();
         Some(((is_for_users, heading == phrase, in_heading, text.contains(&phrase), times), section))
     };
-    let pages = PAGES.iter().filter(|page| within.is_none_or(|within| within.path == page.path));
+    let pages = pages().iter().filter(|page| within.is_none_or(|within| within.path == page.path));
     let mut ranked: Vec<_> = pages.flat_map(Page::sections).filter_map(rank).collect();
     ranked.sort_by_key(|(rank, _)| Reverse(*rank));
     ranked.into_iter().map(|(_, section)| section).collect()
@@ -111,7 +111,7 @@ pub(super) fn excerpt(section: Section, words: &[String]) -> String {
 
 /// The name of a page or an entry that is most like a mistyped one.
 pub(super) fn similar(typed: &str) -> Option<String> {
-    let names = PAGES.iter().map(Page::name).chain(all_entries().flat_map(|entry| entry.names));
+    let names = pages().iter().map(Page::name).chain(all_entries().flat_map(|entry| entry.names));
     let typed = typed.to_lowercase();
     let scored = names.map(|name| (strsim::normalized_damerau_levenshtein(&typed, &name.to_lowercase()), name));
     scored.filter(|(score, _)| *score >= SIMILAR_MIN).max_by(|a, b| a.0.total_cmp(&b.0)).map(|(_, name)| name)
