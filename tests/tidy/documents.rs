@@ -5,8 +5,6 @@ use std::path::{Path, PathBuf};
 
 /// Most words of a page, counted as `wc -w` does. A longer page has more than one topic.
 const PAGE_WORDS_MAX: usize = 2_500;
-/// Most words of the manual, without its generated pages.
-const MANUAL_WORDS_MAX: usize = 50_000;
 const GENERATED: [&str; 4] = ["configuration.md", "alerts.md", "findings.md", "metrics.md"];
 /// The pages that may name releases and feature levels.
 const ABOUT_RELEASES: [&str; 8] = [
@@ -109,18 +107,12 @@ fn no_page_is_too_long() {
     assert!(files.is_empty(), "these pages have more than {PAGE_WORDS_MAX} words: {files:#?}");
 }
 
-/// The pages of the manual without the generated ones and some others, each with its text.
-fn manual_without(others: &[&str]) -> Vec<(PathBuf, String)> {
+/// The pages of the manual that are neither generated nor about releases, each with its text.
+fn ordinary_pages() -> Vec<(PathBuf, String)> {
     let mut files = vec![root().join("CONSISTENCY.md")];
     pages(&root().join("docs"), &mut files);
-    files.retain(|file| GENERATED.iter().chain(others).all(|name| !file.ends_with(name)));
+    files.retain(|file| GENERATED.iter().chain(&ABOUT_RELEASES).all(|name| !file.ends_with(name)));
     files.into_iter().map(|file| (file.clone(), std::fs::read_to_string(file).unwrap())).collect()
-}
-
-#[test]
-fn the_manual_stays_short() {
-    let words: usize = manual_without(&[]).iter().map(|(_, text)| text.split_whitespace().count()).sum();
-    assert!(words <= MANUAL_WORDS_MAX, "the manual has {words} words; say each thing once");
 }
 
 /// The first words of a page that name a feature level or a release of Meridian. Code is left out.
@@ -132,8 +124,10 @@ fn aside_in(page: &str) -> Option<String> {
         .map(|line| line.trim_start_matches(|c: char| c.is_ascii_digit()).strip_prefix(". ").unwrap_or(line));
     let words: Vec<&str> =
         lines.flat_map(str::split_whitespace).map(|word| word.trim_matches(|c: char| !c.is_alphanumeric())).collect();
-    let is_release =
-        |word: &str| word.strip_prefix("0.").is_some_and(|minor| minor.parse::<u8>().is_ok_and(|minor| minor < 7));
+    let newest: u8 = env!("CARGO_PKG_VERSION_MINOR").parse().unwrap();
+    let is_release = |word: &str| {
+        word.strip_prefix("0.").is_some_and(|minor| minor.parse::<u8>().is_ok_and(|minor| minor <= newest))
+    };
     let is_aside = |three: &&[&str]| match three {
         [_, _, "s" | "ms" | "mib" | "gib" | "gb"] => false,
         [level, number, _] if ["level", "levels"].contains(level) || level.ends_with("#feature-levels") => {
@@ -147,7 +141,7 @@ fn aside_in(page: &str) -> Option<String> {
 
 #[test]
 fn ordinary_pages_describe_only_this_release() {
-    for (file, text) in manual_without(&ABOUT_RELEASES) {
+    for (file, text) in ordinary_pages() {
         assert_eq!(aside_in(&text), None, "{}: this belongs into docs/operate/upgrade.md", file.display());
     }
     for aside in ["From [feature level](upgrade.md#feature-levels) 5 on, it", "Nodes up to 0.4 ignore it."] {

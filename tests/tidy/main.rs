@@ -1,7 +1,7 @@
 //! Rules that the compiler does not check: circles of imports, words, sizes, module documentation, links, and
 //! the files for monitoring.
 //!
-//! The rules read the sources as text. Each has a test with a snippet that breaks it.
+//! The rules read the sources as text. `planted.rs` breaks each of them in a real file.
 
 #![allow(clippy::unwrap_used, reason = "a test stops at what it did not expect")]
 
@@ -10,6 +10,7 @@ mod documents;
 mod features;
 mod generated;
 mod monitoring;
+mod planted;
 mod promises;
 mod rules;
 mod source;
@@ -59,25 +60,36 @@ fn no_folder_of_the_sources_is_named_target() {
     assert!(files.is_empty(), "editors and copying tools skip these as the output of a build: {files:?}");
 }
 
-#[test]
-fn every_source_file_keeps_every_rule() {
+/// The path below `src/` and the text of each source file, in the form that the rules read.
+fn sources() -> Vec<(String, String)> {
     let src = root().join("src");
     let mut files = Vec::new();
     rust_files(&src, &mut files);
     assert!(files.len() > 10, "the sources are found");
-    let texts: Vec<(String, String)> = files
-        .iter()
-        .map(|path| {
-            let relative = path.strip_prefix(&src).unwrap().to_string_lossy().replace('\\', "/");
-            let text = source::with_full_paths(&relative, &fs::read_to_string(path).unwrap());
-            (relative, text)
-        })
-        .collect();
-    let files: Vec<File<'_>> = texts.iter().map(|(path, text)| File { path, text }).collect();
-    let mut faults = circles::check(&files);
+
+    let read = |path: &PathBuf| {
+        let relative = path.strip_prefix(&src).unwrap().to_string_lossy().replace('\\', "/");
+        let text = source::with_full_paths(&relative, &fs::read_to_string(path).unwrap());
+        (relative, text)
+    };
+    files.iter().map(read).collect()
+}
+
+/// The faults of a file, each with the name of its rule.
+fn faults_of(file: &File<'_>) -> Vec<String> {
+    let mut faults = Vec::new();
     for (name, rule) in RULES {
-        let found = files.iter().flat_map(rule);
-        faults.extend(found.map(|fault| format!("{fault}  [{name}]")));
+        faults.extend(rule(file).into_iter().map(|fault| format!("{fault}  [{name}]")));
     }
+    faults
+}
+
+#[test]
+fn every_source_file_keeps_every_rule() {
+    let texts = sources();
+    let files: Vec<File<'_>> = texts.iter().map(|(path, text)| File { path, text }).collect();
+
+    let mut faults = circles::check(&files);
+    faults.extend(files.iter().flat_map(faults_of));
     assert!(faults.is_empty(), "{} faults:\n{}", faults.len(), faults.join("\n"));
 }

@@ -1,7 +1,7 @@
 //! The rules that look at one file at a time. Each is a function from a file to its faults, and has a test with a
 //! snippet that breaks it.
 
-use crate::source::{code_of, functions, paths, without_tests};
+use crate::source::{code_of, functions, lines_of_code, resolved_paths, without_tests};
 
 /// A file below `src/`.
 pub(crate) struct File<'a> {
@@ -28,10 +28,11 @@ pub(crate) const RULES: &[(&str, Rule)] = &[
     ("modules say what they are", module_docs),
 ];
 
+// These limits count only code. Comments, blank lines and tests cost nothing.
 const FILE_LINES_MAX: usize = 600;
 const FUNCTION_LINES_MAX: usize = 70;
 
-/// The places that may name `proto::`: where messages are encoded, decoded and sent.
+/// The places that may name `meridian_proto`: where messages are encoded, decoded and sent.
 const WIRE: &[&str] =
     &["proto/", "service/", "server/", "client/", "cli/", "backup/", "proof/", "drill/", "transport/tcp/"];
 
@@ -84,7 +85,7 @@ fn product_paths(file: &File<'_>) -> Vec<(usize, String)> {
         Some(rest) => format!("crate::{rest}"),
         None => path,
     };
-    paths(&without_tests(&code_of(file.text))).into_iter().map(|(line, path)| (line, in_crate(path))).collect()
+    resolved_paths(&without_tests(&code_of(file.text))).into_iter().map(|(line, path)| (line, in_crate(path))).collect()
 }
 
 /// A fault for each path for which `wrong` returns a reason.
@@ -111,6 +112,9 @@ fn purity(file: &File<'_>) -> Vec<String> {
         "std::process",
         "std::time::Instant",
         "std::time::SystemTime",
+        "std::time::UNIX_EPOCH",
+        "uuid::Uuid::new_v4",
+        "crate::env",
     ];
     if !["kv", "placement", "codec", "key", "error", "feature"].contains(&module(file)) {
         return Vec::new();
@@ -136,12 +140,13 @@ fn wire_types(file: &File<'_>) -> Vec<String> {
         return Vec::new();
     }
     faults_at(file, |path| {
+        // `with_full_paths` has turned `meridian_proto` into this.
         begins_with(path, "crate::proto").then(|| "wire types belong to the border; see WIRE".to_owned())
     })
 }
 
 fn spawning(file: &File<'_>) -> Vec<String> {
-    const SPAWNS: &[&str] = &["tokio::spawn", "tokio::task::spawn", "tokio::task::spawn_local", "task::spawn"];
+    const SPAWNS: &[&str] = &["tokio::spawn", "tokio::task::spawn", "tokio::task::spawn_local"];
     if module(file) == "env" {
         return Vec::new();
     }
@@ -151,7 +156,7 @@ fn spawning(file: &File<'_>) -> Vec<String> {
 }
 
 fn clocks(file: &File<'_>) -> Vec<String> {
-    const CLOCKS: &[&str] = &["std::time::Instant", "std::time::SystemTime", "rustix::time"];
+    const CLOCKS: &[&str] = &["std::time::Instant", "std::time::SystemTime", "std::time::UNIX_EPOCH", "rustix::time"];
     if module(file) == "env" {
         return Vec::new();
     }
@@ -201,14 +206,20 @@ fn labels(file: &File<'_>) -> Vec<String> {
     faults
 }
 
+/// Splits `ShardId` into `Shard` and `Id`.
+fn camel_case_words(name: &str) -> impl Iterator<Item = &str> {
+    let words = name.as_bytes().chunk_by(|left, right| !(left.is_ascii_lowercase() && right.is_ascii_uppercase()));
+    words.map(|word| str::from_utf8(word).unwrap())
+}
+
 fn words(file: &File<'_>) -> Vec<String> {
     let mut faults = Vec::new();
     for (number, line) in file.text.lines().enumerate() {
         // Amazon has named its variables.
         let names = line.split(|c: char| !c.is_alphanumeric() && c != '_').filter(|name| !name.starts_with("AWS_"));
-        for word in names.flat_map(|name| name.split('_')) {
+        for word in names.flat_map(|name| name.split('_')).flat_map(camel_case_words) {
             let word = word.to_lowercase();
-            let other = OTHER_WORDS.iter().find(|(other, _)| word == *other || word == format!("{other}s"));
+            let other = OTHER_WORDS.iter().find(|(other, _)| word.strip_suffix('s').unwrap_or(&word) == *other);
             if let Some((_, instead)) = other {
                 faults.push(format!("src/{}:{}: write {instead}, not {word}", file.path, number + 1));
             }
@@ -221,13 +232,11 @@ fn file_length(file: &File<'_>) -> Vec<String> {
     if is_test_file(file) {
         return Vec::new();
     }
-    let code = without_tests(&code_of(file.text));
-    let blanked = code_of(file.text).lines().zip(code.lines()).filter(|(all, product)| all != product).count();
-    let lines = file.text.lines().count() - blanked;
+    let lines = lines_of_code(&without_tests(&code_of(file.text)));
     if lines <= FILE_LINES_MAX {
         return Vec::new();
     }
-    vec![format!("src/{}: {lines} lines without tests, at most {FILE_LINES_MAX}", file.path)]
+    vec![format!("src/{}: {lines} lines of code, at most {FILE_LINES_MAX}", file.path)]
 }
 
 fn function_length(file: &File<'_>) -> Vec<String> {
@@ -237,7 +246,7 @@ fn function_length(file: &File<'_>) -> Vec<String> {
     let found = functions(&without_tests(&code_of(file.text))).into_iter();
     let long = found.filter(|(_, _, lines)| *lines > FUNCTION_LINES_MAX);
     long.map(|(line, name, lines)| {
-        format!("src/{}:{line}: fn {name} has {lines} lines, at most {FUNCTION_LINES_MAX}", file.path)
+        format!("src/{}:{line}: fn {name} has {lines} lines of code, at most {FUNCTION_LINES_MAX}", file.path)
     })
     .collect()
 }
@@ -254,7 +263,7 @@ fn module_docs(file: &File<'_>) -> Vec<String> {
 /// The number of faults that a rule finds in this text.
 #[cfg(test)]
 fn planted(rule: Rule, path: &str, text: &str) -> usize {
-    rule(&File { path, text }).len()
+    rule(&File { path, text: &crate::source::with_full_paths(path, text) }).len()
 }
 
 #[test]
@@ -276,10 +285,10 @@ fn consensus_can_leak() {
 
 #[test]
 fn wire_types_can_leak() {
-    assert_eq!(planted(wire_types, "raft/network.rs", "use crate::proto::internal::Frame;"), 1);
-    assert_eq!(planted(wire_types, "node/replicas.rs", "use crate::{key, proto::v1};"), 1);
-    assert_eq!(planted(wire_types, "transport/tcp/mod.rs", "use crate::proto::internal::Frame;"), 0);
-    assert_eq!(planted(wire_types, "server/kv.rs", "use crate::proto::v1;"), 0);
+    assert_eq!(planted(wire_types, "raft/network.rs", "use meridian_proto::internal::Frame;"), 1);
+    assert_eq!(planted(wire_types, "node/replicas.rs", "use meridian_proto::{v1};"), 1);
+    assert_eq!(planted(wire_types, "transport/tcp/mod.rs", "use meridian_proto::internal::Frame;"), 0);
+    assert_eq!(planted(wire_types, "server/kv.rs", "use meridian_proto::v1;"), 0);
 }
 
 #[test]
@@ -341,6 +350,19 @@ fn functions_can_be_too_long() {
     let of = |lines: usize| format!("fn f() {{\n{}}}\n", "    g();\n".repeat(lines - 2));
     assert_eq!(planted(function_length, "node/mod.rs", &of(FUNCTION_LINES_MAX)), 0);
     assert_eq!(planted(function_length, "node/mod.rs", &of(FUNCTION_LINES_MAX + 1)), 1);
+}
+
+#[test]
+fn comments_and_blank_lines_cost_nothing() {
+    let function = |line: &str| format!("fn f() {{\n{}}}\n", line.repeat(FILE_LINES_MAX));
+    for rule in [file_length, function_length] {
+        for free in ["\n", "    // why\n", "    /// what\n", "    /* one\n two */\n"] {
+            assert_eq!(planted(rule, "node/mod.rs", &function(free)), 0, "{free}");
+        }
+        for code in ["    g(); // why\n", "    \"// text\"\n"] {
+            assert_eq!(planted(rule, "node/mod.rs", &function(code)), 1, "{code}");
+        }
+    }
 }
 
 #[test]

@@ -4,17 +4,18 @@
 //! This is not a parser of Rust. It knows comments, literals, braces and `use` declarations, which is all that the
 //! rules need.
 
+use std::collections::BTreeMap;
+
 /// The text of a file below `src/`, with paths as the crate `meridian` would write them. In `kv/state.rs`, `crate::Store`
 /// becomes `crate::kv::Store`, and `meridian_base::key` becomes `crate::key`. So one form of path serves all rules.
 #[must_use]
 pub(crate) fn with_full_paths(path: &str, text: &str) -> String {
-    match path.split_once('/') {
-        None | Some(("base", _)) => text.to_owned(),
-        Some((layer, _)) => {
-            let text = text.replace("crate::", &format!("crate::{layer}::"));
-            text.replace("meridian_base::", "crate::").replace("meridian_", "crate::")
-        }
-    }
+    let text = match path.split_once('/') {
+        None => return text.to_owned(),
+        Some(("base", _)) => text.to_owned(),
+        Some((layer, _)) => text.replace("crate::", &format!("crate::{layer}::")),
+    };
+    text.replace("meridian_base::", "crate::").replace("meridian_", "crate::")
 }
 
 #[test]
@@ -23,7 +24,7 @@ fn paths_of_all_layers_get_one_form() {
     assert_eq!(with_full_paths("kv/state.rs", text), "use crate::kv::Store; use crate::key; use crate::raft::Group;");
 }
 
-/// The code of a file. Comments and the content of literals are replaced by blanks, so that lines and columns stay.
+/// The code of a file. Comments are replaced by blanks and literals by quotes, so that lines and columns stay.
 #[must_use]
 pub(crate) fn code_of(source: &str) -> String {
     let bytes = source.as_bytes();
@@ -58,7 +59,8 @@ pub(crate) fn code_of(source: &str) -> String {
             at += c.len_utf8();
             continue;
         };
-        out.extend(rest[..taken].chars().map(|c| if c == '\n' { '\n' } else { ' ' }));
+        let filler = if rest.starts_with('/') { ' ' } else { '"' };
+        out.extend(rest[..taken].chars().map(|c| if c == '\n' { '\n' } else { filler }));
         at += taken;
     }
     out
@@ -107,12 +109,20 @@ pub(crate) fn without_tests(code: &str) -> String {
     let mut from = 0;
     while let Some(found) = out[from..].find(MARK) {
         let start = from + found;
-        let end = end_of_item(&out, start + MARK.len());
+        let after = start + MARK.len();
+        let end = end_of_field(&out, after).unwrap_or_else(|| end_of_item(&out, after));
         let blank: String = out[start..end].chars().map(|c| if c == '\n' { '\n' } else { ' ' }).collect();
         out.replace_range(start..end, &blank);
         from = start + blank.len();
     }
     out
+}
+
+/// The end of the field or variant that begins after `at`. `None` if its first line does not end with a comma.
+fn end_of_field(code: &str, at: usize) -> Option<usize> {
+    let rest = code[at..].trim_start();
+    let line = rest.lines().next()?.trim_end();
+    line.ends_with(',').then(|| code.len() - rest.len() + line.len())
 }
 
 /// The end of the item that begins after `at`: its `;`, or the end of its first block.
@@ -121,7 +131,9 @@ fn end_of_item(code: &str, at: usize) -> usize {
     for (offset, c) in code[at..].char_indices() {
         match c {
             ';' if depth == 0 => return at + offset + 1,
-            '{' => depth += 1,
+            // A signature can contain `[u8; 16]`, or a pattern with braces.
+            '{' | '[' | '(' => depth += 1,
+            ']' | ')' => depth = depth.saturating_sub(1),
             '}' => {
                 depth = depth.saturating_sub(1);
                 if depth == 0 {
@@ -142,6 +154,26 @@ pub(crate) fn paths(code: &str) -> Vec<(usize, String)> {
         let words = line.split(|c: char| !(c.is_alphanumeric() || c == '_' || c == ':'));
         let named = words.map(|word| word.trim_matches(':')).filter(|word| word.contains("::"));
         found.extend(named.map(|word| (number + 1, word.to_owned())));
+    }
+    found
+}
+
+/// Like [`paths`], with imported names spelled out: after `use std::time`, `time::Instant` is `std::time::Instant`.
+#[must_use]
+pub(crate) fn resolved_paths(code: &str) -> Vec<(usize, String)> {
+    let imports = uses(code);
+    let mut parents = BTreeMap::new();
+    for (_, import) in &imports {
+        if let Some((parent, name)) = import.trim_end_matches("::self").rsplit_once("::") {
+            parents.insert(name, parent);
+        }
+    }
+
+    let mut found = paths(code);
+    for (_, path) in &mut found {
+        if let Some(parent) = path.split_once("::").and_then(|(first, _)| parents.get(first)) {
+            *path = format!("{parent}::{path}");
+        }
     }
     found
 }
@@ -209,7 +241,13 @@ fn expand(prefix: &str, tree: &str, each: &mut impl FnMut(String)) {
     expand(&inner_prefix, &inner[begin..], each);
 }
 
-/// Every function: line, name, and number of lines.
+/// The number of lines that are not blank. In the result of [`code_of`], comments are blank.
+#[must_use]
+pub(crate) fn lines_of_code(code: &str) -> usize {
+    code.lines().filter(|line| !line.trim().is_empty()).count()
+}
+
+/// Every function: line, name, and number of lines of code.
 #[must_use]
 pub(crate) fn functions(code: &str) -> Vec<(usize, String, usize)> {
     let mut found = Vec::new();
@@ -224,7 +262,7 @@ pub(crate) fn functions(code: &str) -> Vec<(usize, String, usize)> {
         if name.is_empty() {
             continue;
         }
-        let lines = code[at..end_of_item(code, at)].matches('\n').count() + 1;
+        let lines = lines_of_code(&code[at..end_of_item(code, at)]);
         found.push((line_at(code, at), name, lines));
     }
     found
