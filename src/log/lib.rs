@@ -238,3 +238,15 @@ pub trait NodeMeta: Send + Sync + 'static {
     /// When the stored bytes are damaged or cannot be read.
     fn get_meta(&self, name: &str) -> io::Result<Option<Bytes>>;
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A start decides by this whether a replica needs a snapshot, and how new that must be.
+    #[test]
+    fn a_recovered_log_tells_its_last_purged_index() {
+        assert_eq!(Recovered::default().purged_upto(), None);
+        assert_eq!(Recovered { purged: Some((7, Bytes::new())), ..Recovered::default() }.purged_upto(), Some(7));
+    }
+}

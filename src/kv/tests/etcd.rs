@@ -381,3 +381,50 @@ fn the_formats_stay() {
     let listed = restored.list(&all_keys(12, 0), |_| {}).unwrap();
     assert_eq!((listed.count, listed.kvs[0].lease, restored.revision()), (3, -7, 13));
 }
+
+#[test]
+fn a_sealed_partition_refuses_writes_that_name_no_row() {
+    let mut log = Log::all();
+    log.index += 1;
+    let seal = Reshape { epoch: log.store.epoch(), term: 1, change: Change::Seal { map_version: 1 } };
+    log.store.reshape(log.index, 1, &seal);
+
+    let hold = Op::Hold { id: 1, hold: Hold { window_ms: 1 } };
+    for op in [op_of(Etcd::Put(put_of("a", "1"))), hold, Op::Forget(Vec::new())] {
+        assert!(matches!(log.op(op.clone()), Err(Refusal::NotOwned(_))), "{op:?}");
+    }
+}
+
+#[test]
+fn an_ordinary_write_that_is_not_applied_keeps_the_revision() {
+    let mut log = Log::all();
+    log.change((1, true));
+    let revision = log.revision();
+
+    assert!(!log.single(put("missing", "1").when(Condition::Present)).applied);
+    assert_eq!(log.revision(), revision);
+}
+
+#[test]
+fn a_filtered_range_in_a_transaction_counts_all_its_keys_despite_a_limit() {
+    let mut log = Log::all();
+    for batch in 0..=512_u32 {
+        let puts = (0..128).map(|number| Request::RequestPut(put_of(format!("{batch:03}/{number:03}"), "")));
+        log.etcd(txn_of(puts)).unwrap();
+    }
+
+    let mut write_and_read =
+        |range| log.etcd(txn_of([Request::RequestPut(put_of("a", "")), Request::RequestRange(range)]));
+    assert!(write_and_read(all_keys(0, 1)).is_ok());
+    let filtered = pb::RangeRequest { min_mod_revision: 7, max_mod_revision: 7, ..all_keys(0, 1) };
+    assert!(write_and_read(filtered).unwrap_err().message.contains("at most 65536 keys"));
+}
+
+#[test]
+fn the_count_of_leases_follows_the_grants() {
+    let mut log = Log::all();
+    for id in 1..=3 {
+        log.etcd(Etcd::Grant(pb::LeaseGrantRequest { ttl: 60, id })).unwrap();
+        assert_eq!(log.store.etcd().unwrap().lease_count(), id as usize);
+    }
+}

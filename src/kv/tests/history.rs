@@ -343,3 +343,25 @@ fn a_page_of_a_hashed_partition_has_only_the_requested_tokens() {
     let expected: Vec<&[u8]> = [&b"a"[..], b"b", b"c", b"d"].into_iter().filter(|key| token(key) <= middle).collect();
     assert_eq!((keys, page.covered_tokens), (expected, tokens));
 }
+
+#[test]
+fn a_page_of_changes_ends_at_its_limit_of_bytes() {
+    let mut log = held(Layout::Ordered, Span::all());
+    let start = Position::after(log.store.last_version());
+    for key in ["a", "b", "c"] {
+        log.single(put(key, "123456789"));
+    }
+
+    for (bytes_max, count) in [(1, 1), (19, 1), (20, 2), (30, 3)] {
+        let (_, page) = page(&log.store, &ChangesSpec { bytes_max, ..spec(Span::all(), start.clone(), 9) }).unwrap();
+        assert_eq!((page.count, page.more), (count, count < 3), "{bytes_max} bytes");
+    }
+}
+
+#[test]
+fn the_bytes_of_a_history_include_the_replaced_rows() {
+    let mut log = held(Layout::Ordered, Span::all());
+    log.single(put("a", vec![0; 5_000]));
+    log.single(delete("a"));
+    assert!(log.store.history_bytes() > 5_000);
+}

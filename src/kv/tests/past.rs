@@ -143,6 +143,7 @@ fn select(
     let mut spec = spec.clone();
     let mut rows = Vec::new();
     while !spec.span.is_empty() {
+        let rows_before = rows.len();
         let take =
             |found: ScannedRow<'_>| rows.push((Bytes::copy_from_slice(found.parts().0), found.parts().1.version));
         let (page, skipped) = match grouping {
@@ -150,6 +151,8 @@ fn select(
             None => store.scan_from(&spec, offset, at, take)?,
         };
         assert!(!page.covered.is_empty() && spec.span.before(&page.covered, spec.reverse).is_empty(), "{page:?}");
+        assert_eq!(page.count, (rows.len() - rows_before) as u64, "a page does not count the rows that it skips");
+        assert!(page.count > 0 || page.bytes == 0, "{page:?}");
         offset -= skipped;
         spec.span = spec.span.after(&page.covered, spec.reverse);
     }
@@ -210,5 +213,24 @@ fn a_page_looks_at_no_skipped_rows_and_at_few_keys_that_were_deleted_before_its_
         for page in [near, far, log.store.scan_groups(&spec, &grouping, at, |_| {}).unwrap()] {
             assert!(page.count == 5 && page.examined <= 10, "{page:?}");
         }
+    }
+}
+
+#[test]
+fn an_offset_at_a_time_ignores_later_insertions_and_deletions() {
+    let mut log = Log::all();
+    log.op(Op::Hold { id: 1, hold: Hold { window_ms: 60_000 } }).unwrap();
+    for number in 0..1_000 {
+        log.single(put(format!("{number:03}"), "1"));
+    }
+    let then = log.store.last_version();
+
+    // So few changes, compared with the offset, that the rows are skipped without reading them.
+    log.single(delete("100"));
+    log.single(put("900+", "1"));
+    for (reverse, first) in [(false, "600"), (true, "399")] {
+        let spec = ScanSpec { reverse, ..everything(Span::all()) };
+        let (rows, _) = select(&log.store, &spec, Some(then), 600, None).unwrap();
+        assert_eq!((rows.len(), &rows[0].0), (400, &Bytes::from(first)));
     }
 }

@@ -258,3 +258,27 @@ proptest! {
         }
     }
 }
+
+/// Replicas of all releases must forget the same answers, so the exact limits are part of the format.
+#[test]
+fn answers_that_exactly_fill_a_limit_of_bytes_are_kept() {
+    let fill = |limits, writes: [WriteId; 2]| {
+        let mut log = Log::with_limits(Layout::Ordered, Span::all(), limits);
+        log.single(put("k", vec![1; 3000]));
+        for write in writes {
+            log.write(Some(write), Op::Single(put("k", vec![1; 3000]).with_previous()));
+        }
+        log.store.session_bytes()
+    };
+    let default = SessionLimits::default();
+
+    let one_client = [session(1, 1), session(1, 2)];
+    let bytes = fill(default, one_client);
+    assert_eq!(fill(SessionLimits { session_bytes_max: bytes, ..default }, one_client), bytes);
+    assert!(fill(SessionLimits { session_bytes_max: bytes - 1, ..default }, one_client) < bytes);
+
+    let two_clients = [session(1, 1), session(2, 1)];
+    let bytes = fill(default, two_clients);
+    assert_eq!(fill(SessionLimits { bytes_max: bytes, ..default }, two_clients), bytes);
+    assert!(fill(SessionLimits { bytes_max: bytes - 1, ..default }, two_clients) < bytes);
+}

@@ -239,3 +239,57 @@ fn steps_and_records_keep_their_bytes() {
     let found = [hex(&command.encode()), hex(&log.store.export()), hex(&votes[0].as_ref().unwrap().encode())];
     assert_eq!(found.join("\n"), include_str!("steps.hex").trim_end());
 }
+
+#[test]
+fn a_vote_without_a_result_for_each_item_commits_nothing() {
+    let plan = plan(None, transaction(Checks::default(), vec![put("z", "1"), put("a", "1")]));
+    let mut votes = [0, 1].map(|part| Some(Log::all().step(plan.prepare(ID, part, 0))));
+    assert!(matches!(plan.conclude(&votes), Conclusion::Commit(..)));
+
+    let Some(Vote::Prepared { previews, .. }) = &mut votes[1] else { panic!("{votes:?}") };
+    previews.clear();
+    assert_eq!(plan.conclude(&votes), Conclusion::Abort { needs_verdict: true });
+}
+
+/// Replicas of all releases must agree on when the limit of open transactions is reached.
+#[test]
+fn an_outline_counts_as_these_bytes() {
+    let step = plan(None, transaction(Checks::default(), vec![put("z", "1"), put("a", "1")])).prepare(ID, 0, 0);
+    let Phase::Prepare(prepare) = step.phase else { panic!("{step:?}") };
+    assert_eq!(prepare.outline.unwrap().bytes(), 338);
+}
+
+#[test]
+fn a_waiting_request_learns_which_transactions_are_in_its_way() {
+    let items = vec![put("z", "1"), put("a", "1")];
+    let step = plan(None, transaction(reads("b", Condition::Absent), items)).prepare(ID, 1, 0);
+    assert!(step.would_lock(&span("a", Some("b")), false));
+    assert_eq!([false, true].map(|or_reads| step.would_lock(&span("b", Some("c")), or_reads)), [false, true]);
+
+    let mut log = Log::all();
+    log.step(step);
+    log.participate(OTHER, Checks::default(), vec![put("c", "1")]);
+    let refused = log.op(Op::DeleteRange { span: Span::all(), tokens: None, versioned: true });
+    let Err(Refusal::Locked(lock)) = refused else { panic!("{refused:?}") };
+    for id in [ID, OTHER] {
+        assert!(log.store.holders(&lock).any(|(holder, _)| holder == id));
+    }
+}
+
+#[test]
+fn a_step_is_outdated_when_a_row_that_it_has_read_changes() {
+    let step = plan(None, transaction(reads("b", Condition::Absent), vec![put("z", "1")])).prepare(ID, 1, 0);
+    let mut log = Log::all();
+    assert!(!log.store.is_outdated(&step));
+
+    log.single(put("b", "1"));
+    assert!(log.store.is_outdated(&step));
+}
+
+#[test]
+fn the_estimated_size_of_a_transaction_is_close_to_its_encoding() {
+    let write = Write { session: None, op: transaction(Checks::default(), vec![put("a", vec![0; 10_000])]) };
+    let estimate = write.bytes_max();
+    let encoded = Command { stamp: 1, writes: vec![write] }.encode().len();
+    assert!((encoded..encoded + 1_000).contains(&estimate), "{estimate} for {encoded}");
+}

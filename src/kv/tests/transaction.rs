@@ -197,3 +197,19 @@ fn a_repeated_transaction_gets_its_first_answer_also_from_a_snapshot() {
     let reused = log.write(Some(session(1, 1)), Op::Transaction(other));
     assert_eq!(reused.answer, Err(Refusal::SequenceReused { sequence: 1 }));
 }
+
+#[test]
+fn a_check_of_a_value_fails_only_if_the_row_was_written_after_its_read() {
+    let holds = |log: &Log, read_at| {
+        let row = RowCheck { key: "a".into(), condition: Condition::Value("1".into()), read_at };
+        log.store.verify(&Checks { rows: vec![row], ranges: Vec::new() }).unwrap().is_empty()
+    };
+    let mut log = Log::all();
+    let read_at = log.single(put("a", "1")).version;
+    assert!(holds(&log, read_at));
+
+    log.single(put("a", "2"));
+    log.single(put("a", "1"));
+    assert!(!holds(&log, read_at));
+    assert!(holds(&log, 0), "a check without a time looks only at the present");
+}

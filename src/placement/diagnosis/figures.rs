@@ -133,3 +133,14 @@ fn driver(view: &View<'_>) -> DriverFigures {
             && driver.members.iter().all(|member| stays(&member.node)),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_placement_driver_is_not_counted_as_a_leadership() {
+        let leaders = [(DRIVER, NodeId(1)), (PartitionId(1), NodeId(2)), (PartitionId(2), NodeId(2))].into();
+        assert_eq!(Figures { leaders, ..Figures::default() }.leaderships(), [(NodeId(2), 2)].into());
+    }
+}

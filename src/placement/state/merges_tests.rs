@@ -156,3 +156,14 @@ fn a_keyspace_can_be_dropped_during_a_merge() {
     let done = Command::ReportMerge { pair: [left, right], bounds: 2 };
     assert_eq!(changes_nothing(&mut state, done), Err(Refusal::PartitionUnknown(left)));
 }
+
+#[test]
+fn a_map_in_which_only_one_neighbour_knows_of_a_merge_is_invalid() {
+    let (mut state, [left, right, _]) = three();
+    let unaware = state.map().partition(right).unwrap().clone();
+    state.apply(merge([left, right])).unwrap();
+
+    let mut map = state.map().clone();
+    map.put_partitions(vec![unaware]);
+    assert!(format!("{:?}", map.check().unwrap_err()).contains("does not fit"));
+}

@@ -284,4 +284,41 @@ mod tests {
             assert_eq!(Command::decode(&command.encode()), Ok(command));
         }
     }
+
+    #[test]
+    fn dropped_keyspaces_are_listed_by_the_end_of_their_time() {
+        let (mut state, _) = with_rows();
+        state.apply(drop_rows(9)).unwrap();
+        state.apply(create("rows", 3, 1)).unwrap();
+        state.apply(drop_rows(4)).unwrap();
+
+        let ends: Vec<_> = state.map().policies().dropped().iter().map(|(_, one)| one.kept_until_ms).collect();
+        assert_eq!(ends, [4, 9]);
+    }
+
+    #[test]
+    fn a_node_saves_a_changed_policy_at_once_but_not_an_equal_map() {
+        let node = meridian_base::key::NodeId(2);
+        let (mut state, _) = with_rows();
+        let old = State::decode(&state.encode()).unwrap();
+        assert!(!state.map().matters_to(node, old.map()));
+
+        state.apply(quota(Some(5), None)).unwrap();
+        assert!(state.map().matters_to(node, old.map()));
+    }
+
+    #[test]
+    fn the_floor_of_a_forgotten_name_reaches_the_copies_of_the_map() {
+        let mut state = cluster(3);
+        state.apply(Command::RaiseFeatureLevel(Level::FIFTH)).unwrap();
+        for number in 1..=4 {
+            state.apply(create_store(&format!("_etcd.t{number}"))).unwrap();
+            retire(&mut state, &format!("_etcd.t{number}"), 100 * number);
+        }
+
+        let mut copy = state.map().clone();
+        state.apply(create_store("_etcd.t1")).unwrap();
+        assert!(floor(&state, "_etcd.t1") >= 100);
+        follow(&mut copy, &state);
+    }
 }

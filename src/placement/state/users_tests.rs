@@ -259,3 +259,14 @@ fn the_oldest_revoked_names_make_room() {
         [false, false, true, true]
     );
 }
+
+#[test]
+fn removing_a_role_takes_no_other_role_from_its_users() {
+    let mut state = at_level(Level::FIFTH);
+    assert_eq!(state.apply(add_role("_etcd.a/reader", "_etcd.a", Vec::new())), CHANGED);
+    let was = state.map().version();
+    assert_eq!(state.apply(set("anna", 0, Some(of_store("_etcd.a", &["_etcd.a/reader", "root"])))), CHANGED);
+
+    assert_eq!(state.apply(Command::SetRole(SetRole { name: "_etcd.a/reader".into(), was, role: None })), CHANGED);
+    assert_eq!(state.map().users().account("anna").unwrap().user.roles(), ["root"]);
+}

@@ -115,3 +115,17 @@ fn impossible_cuts_name_the_field() {
     assert_eq!(starts(bytes, Layout::Ordered, &at(&["a", "b"])).len(), 3);
     assert_eq!(starts(integer, Layout::Hashed, &at(&[])).len(), 1);
 }
+
+#[test]
+fn a_user_may_reach_its_limits_but_not_exceed_them() {
+    let with_tokens = |count| {
+        let token = |id| crate::access::Token { id: format!("t{id}"), sha256: vec![1; 32].into(), expires_ms: 0 };
+        check_user("anna", &User { tokens: (0..count).map(token).collect(), ..User::default() }, Level::FIFTH)
+    };
+    assert_eq!(with_tokens(TOKENS_MAX), Ok(()));
+    assert!(with_tokens(TOKENS_MAX + 1).is_err());
+
+    let with_name = |bytes| check_common_names("anna", &["x".repeat(bytes)]);
+    assert_eq!(with_name(COMMON_NAME_BYTES_MAX), Ok(()));
+    assert!(with_name(COMMON_NAME_BYTES_MAX + 1).is_err());
+}

@@ -183,3 +183,15 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn a_large_cluster_puts_the_replicas_of_a_partition_in_distinct_zones() {
+    let ring = Ring::new(&nodes(1..=30, 3), &BTreeSet::new());
+    let mut placer = Placer::new(ring, &BTreeMap::from([(3, 100)])).among_partners();
+    assert!(placer.partnerships.is_some());
+
+    for id in 1..=100 {
+        let placed = placer.place(KeyspaceId(1), PartitionId(id), 3);
+        assert_eq!(placed.iter().map(|node| node.0 % 3).collect::<BTreeSet<_>>().len(), 3, "{placed:?}");
+    }
+}

@@ -175,3 +175,25 @@ fn nodes_stay_ready_if_most_of_them_are_behind_somewhere() {
         assert_eq!(check_follows(state.map(), &facts).is_ok(), node == 2);
     }
 }
+
+#[test]
+fn a_node_may_not_stop_if_a_shrinking_partition_would_then_depend_on_a_full_disk() {
+    let mut state = cluster(5);
+    created(state.apply(create("x", 5, 1)));
+    crate::planner::members::tests::arrive(&mut state);
+    let map = state.map();
+    let mut partition =
+        map.partitions().values().find(|one| one.id != DRIVER && one.members.len() == 5).unwrap().clone();
+    partition.target.retain(|replica| replica.node.0 <= 3);
+    let obstacle = |facts: &Facts| {
+        let now = View::new(map, facts, &BTreeSet::new());
+        let after = View::new(map, facts, &BTreeSet::from([NodeId(2)]));
+        obstacle_to_stop(&now, &after, &partition, NodeId(2))
+    };
+
+    let mut facts = alive(&[1, 2, 3, 4, 5]);
+    assert_eq!(obstacle(&facts), None);
+
+    facts.nodes.get_mut(&NodeId(3)).unwrap().is_disk_full = true;
+    assert!(obstacle(&facts).unwrap().contains("being lowered to 3"));
+}
