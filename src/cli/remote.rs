@@ -117,7 +117,8 @@ impl Remote {
     /// Asks many partitions, each within the deadline. If that takes long, a terminal shows a bar.
     async fn run_in_steps(&self, mut op: Op) -> Result<Answer, Error> {
         let steps = Steps::each_within(self.deadline);
-        let (mut work, mut bar) = (Box::pin(self.client.router().execute_in_steps(&mut op, &steps)), None);
+        let mut work = self.client.route_in_steps(&mut op, &steps);
+        let mut bar = None;
         let mut ticks = interval_at(Instant::now() + BAR_AFTER, DRAW_EVERY);
         loop {
             tokio::select! {

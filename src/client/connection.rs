@@ -5,7 +5,7 @@ use super::{
     channel::Connector,
     keys::{IntegerKeys, RawKeys},
     remote::RemoteCaller,
-    router::{Caller as _, Router},
+    router::{Caller as _, Router, Steps},
     user_token::{TokenCallback, TokenSource},
 };
 use bytes::Bytes;
@@ -432,6 +432,24 @@ impl Client {
     #[inline(never)]
     pub fn run(&self, op: Op, deadline: Duration) -> BoxFuture<'_, Result<Answer, Error>> {
         Box::pin(self.check_and_execute(op, deadline))
+    }
+
+    /// Passes an operation to the router, without the checks of [`Self::run`].
+    #[doc(hidden)]
+    #[inline(never)]
+    pub fn route<'f>(&'f self, op: &'f mut Op, deadline: Instant) -> BoxFuture<'f, Result<Answer, error::Error>> {
+        Box::pin(self.router().execute_op(op, deadline))
+    }
+
+    /// The same for an operation on many partitions, each with its own deadline.
+    #[doc(hidden)]
+    #[inline(never)]
+    pub fn route_in_steps<'f>(
+        &'f self,
+        op: &'f mut Op,
+        steps: &'f Steps,
+    ) -> BoxFuture<'f, Result<Answer, error::Error>> {
+        Box::pin(self.router().execute_in_steps(op, steps))
     }
 
     async fn check_and_execute(&self, mut op: Op, deadline: Duration) -> Result<Answer, Error> {

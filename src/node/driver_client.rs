@@ -9,6 +9,7 @@ use super::{
     replicas::Replicas,
 };
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use futures_util::future::BoxFuture;
 use meridian_base::{
     error::{Error, Outcome},
     key::{DRIVER, NodeId, Replica},
@@ -97,38 +98,45 @@ impl DriverClient {
     /// # Errors
     /// `VERSION_MISMATCH` if a node cannot read the command; the driver's refusal; `NO_QUORUM` or `LEADER_UNKNOWN` when it
     /// cannot be reached in time. Their outcome is unknown if any member may have taken the command.
-    pub async fn execute(&self, command: &Command, deadline: Instant) -> Result<placement::Reply, Error> {
-        let body = command.encode();
-        let mut leader = self.routing.leader(DRIVER).map(|leader| leader.node);
-        let mut outcome = Outcome::NotApplied;
-        loop {
-            let mut asked = Vec::new();
-            while Instant::now() < deadline
-                && let Some(to) = self.candidates(leader).into_iter().find(|node| !asked.contains(node))
-            {
-                asked.push(to);
-                self.check_readable(command).map_err(|error| error.outcome(outcome))?;
-                match self.execute_at(to, body.clone(), deadline).await {
-                    Ok(answer) => {
-                        *self.last_answerer.lock() = Some(to);
-                        return answer.map_err(Into::into);
-                    }
-                    Err(AttemptError::NotLeader(named)) if named.is_some() && named != leader => {
-                        leader = named;
-                        // A node that has just said that it does not lead is asked again after the pause.
-                        if named.is_some_and(|named| asked.contains(&named)) {
-                            break;
+    #[inline(never)]
+    pub fn execute<'f>(
+        &'f self,
+        command: &'f Command,
+        deadline: Instant,
+    ) -> BoxFuture<'f, Result<placement::Reply, Error>> {
+        Box::pin(async move {
+            let body = command.encode();
+            let mut leader = self.routing.leader(DRIVER).map(|leader| leader.node);
+            let mut outcome = Outcome::NotApplied;
+            loop {
+                let mut asked = Vec::new();
+                while Instant::now() < deadline
+                    && let Some(to) = self.candidates(leader).into_iter().find(|node| !asked.contains(node))
+                {
+                    asked.push(to);
+                    self.check_readable(command).map_err(|error| error.outcome(outcome))?;
+                    match self.execute_at(to, body.clone(), deadline).await {
+                        Ok(answer) => {
+                            *self.last_answerer.lock() = Some(to);
+                            return answer.map_err(Into::into);
                         }
+                        Err(AttemptError::NotLeader(named)) if named.is_some() && named != leader => {
+                            leader = named;
+                            // A node that has just said that it does not lead is asked again after the pause.
+                            if named.is_some_and(|named| asked.contains(&named)) {
+                                break;
+                            }
+                        }
+                        Err(AttemptError::NotLeader(_)) => {}
+                        Err(AttemptError::Unknown) => outcome = Outcome::Unknown,
                     }
-                    Err(AttemptError::NotLeader(_)) => {}
-                    Err(AttemptError::Unknown) => outcome = Outcome::Unknown,
                 }
+                if Instant::now() + ATTEMPT_PAUSE >= deadline {
+                    return Err(self.liveness.no_leader(DRIVER, &self.members(), Some(outcome)));
+                }
+                sleep(ATTEMPT_PAUSE).await;
             }
-            if Instant::now() + ATTEMPT_PAUSE >= deadline {
-                return Err(self.liveness.no_leader(DRIVER, &self.members(), Some(outcome)));
-            }
-            sleep(ATTEMPT_PAUSE).await;
-        }
+        })
     }
 
     /// Checks that all nodes can read a command. A node of the first release would put any command into the log, also one

@@ -131,6 +131,7 @@ pub use verify::{
     rebuild::being_rebuilt,
 };
 
+use futures_util::future::BoxFuture;
 use meridian_base::{
     error::{Error, Reason},
     feature::Level,
@@ -192,7 +193,8 @@ impl Node {
     ///
     /// # Errors
     /// When the driver refuses or does not answer in time.
-    pub async fn found(
+    #[inline(never)]
+    pub fn found(
         self: &Arc<Self>,
         cluster_id: String,
         node: RegisterNode,
@@ -200,15 +202,18 @@ impl Node {
         feature_level: Level,
         is_secure: bool,
         deadline: Instant,
-    ) -> Result<(), Error> {
-        let first = placement::state::DRIVER_FIRST;
-        let group = follow_map::open_driver(self, first).await?;
-        group.initialize(&[first]).await.map_err(|error| {
-            Error::new(Reason::Internal, format!("the placement driver could not be initialized: {error}"))
-        })?;
-        let (is_closed, requires_tls) = (is_secure, is_secure);
-        let command = Command::Bootstrap { cluster_id, node, replicas_default, feature_level, is_closed, requires_tls };
-        self.driver().execute(&command, deadline).await.map(|_| ())
+    ) -> BoxFuture<'_, Result<(), Error>> {
+        Box::pin(async move {
+            let first = placement::state::DRIVER_FIRST;
+            let group = follow_map::open_driver(self, first).await?;
+            group.initialize(&[first]).await.map_err(|error| {
+                Error::new(Reason::Internal, format!("the placement driver could not be initialized: {error}"))
+            })?;
+            let (is_closed, requires_tls) = (is_secure, is_secure);
+            let command =
+                Command::Bootstrap { cluster_id, node, replicas_default, feature_level, is_closed, requires_tls };
+            self.driver().execute(&command, deadline).await.map(|_| ())
+        })
     }
 
     /// Registers a process that wants to join the cluster, as a new node or as the one that it was before. Returns its
@@ -239,10 +244,13 @@ impl Node {
 
     /// Stops every replica. Hands over no leadership: call [`hand_over_all`] before, or the other nodes must elect new
     /// leaders.
-    pub async fn stop(&self) {
-        self.stopping.store(true, Ordering::Release);
-        self.partitions().iter().for_each(|partition| partition.watchers().wake_all());
-        self.replicas.stop().await;
-        self.endpoint.close();
+    #[inline(never)]
+    pub fn stop(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            self.stopping.store(true, Ordering::Release);
+            self.partitions().iter().for_each(|partition| partition.watchers().wake_all());
+            self.replicas.stop().await;
+            self.endpoint.close();
+        })
     }
 }

@@ -81,7 +81,7 @@ impl Gateway for Library {
     }
 
     fn execute(&self, request: op::Request, deadline: Instant) -> BoxFuture<'_, Result<Answer, Error>> {
-        Box::pin(async move { self.0.router().execute_op(&mut request.op.ok_or_else(op::unknown)?, deadline).await })
+        Box::pin(async move { self.0.route(&mut request.op.ok_or_else(op::unknown)?, deadline).await })
     }
 
     fn lease(&self, request: v1::LeaseRequest, deadline: Instant) -> LeaseAnswer<'_> {

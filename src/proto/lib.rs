@@ -14,6 +14,7 @@ pub mod internal {
     include!("generated/meridian.internal.v1.rs");
 }
 
+pub mod as_bytes;
 pub mod batch;
 pub mod frame;
 pub mod op;

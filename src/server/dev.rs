@@ -4,6 +4,7 @@
 pub use super::process::Switch;
 
 use super::{ServerHandle, StartError, start};
+use futures_util::future::BoxFuture;
 use meridian_base::error::{Error, Reason};
 use meridian_base::words::counted;
 use meridian_node::{
@@ -79,15 +80,18 @@ impl DevCluster {
     /// # Errors
     /// When a node does not start, the data is that of a cluster with more nodes, or the cluster does not become
     /// healthy in time. No node keeps running then.
-    pub async fn start(config: DevConfig) -> Result<Self, StartError> {
-        let mut cluster = Self { nodes: vec![], addresses: vec![], http_addresses: vec![], configs: vec![] };
-        match cluster.start_nodes(&config).await {
-            Ok(()) => Ok(cluster),
-            Err(error) => {
-                cluster.stop().await;
-                Err(error)
+    #[inline(never)]
+    pub fn start(config: DevConfig) -> BoxFuture<'static, Result<Self, StartError>> {
+        Box::pin(async move {
+            let mut cluster = Self { nodes: vec![], addresses: vec![], http_addresses: vec![], configs: vec![] };
+            match cluster.start_nodes(&config).await {
+                Ok(()) => Ok(cluster),
+                Err(error) => {
+                    cluster.stop().await;
+                    Err(error)
+                }
             }
-        }
+        })
     }
 
     async fn start_nodes(&mut self, config: &DevConfig) -> Result<(), StartError> {
@@ -240,11 +244,14 @@ impl DevCluster {
     }
 
     /// Stops a node after it has handed over the partitions that it leads.
-    pub async fn stop_node(&mut self, index: usize) {
-        if let Some(handle) = self.nodes.get_mut(index).and_then(Option::take) {
-            handle.hand_over().await;
-            handle.stop().await;
-        }
+    #[inline(never)]
+    pub fn stop_node(&mut self, index: usize) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            if let Some(handle) = self.nodes.get_mut(index).and_then(Option::take) {
+                handle.hand_over().await;
+                handle.stop().await;
+            }
+        })
     }
 
     /// Waits until a node fails, and returns why.
@@ -260,26 +267,29 @@ impl DevCluster {
     ///
     /// # Errors
     /// When it does not start.
-    pub async fn restart(&mut self, index: usize) -> Result<(), StartError> {
-        let mut config = self.configs[index].clone();
-        let others = self.addresses.iter().enumerate().filter(|(other, _)| *other != index);
-        config.join = others.map(|(_, address)| address.to_string()).collect();
-        let deadline = Instant::now() + RELEASE_DEADLINE;
-        let held = |error: &StartError| {
-            // The log is released when the last task of the killed node has ended.
-            matches!(
-                error,
-                StartError::DataDir(DataDirError::InUse(_)) | StartError::Listen { .. } | StartError::Log { .. }
-            )
-        };
-        let node = loop {
-            match start(config.clone()).await {
-                Err(error) if held(&error) && Instant::now() < deadline => sleep(HEALTHY_EVERY).await,
-                started => break started?,
-            }
-        };
-        self.nodes[index] = Some(node);
-        Ok(())
+    #[inline(never)]
+    pub fn restart(&mut self, index: usize) -> BoxFuture<'_, Result<(), StartError>> {
+        Box::pin(async move {
+            let mut config = self.configs[index].clone();
+            let others = self.addresses.iter().enumerate().filter(|(other, _)| *other != index);
+            config.join = others.map(|(_, address)| address.to_string()).collect();
+            let deadline = Instant::now() + RELEASE_DEADLINE;
+            let held = |error: &StartError| {
+                // The log is released when the last task of the killed node has ended.
+                matches!(
+                    error,
+                    StartError::DataDir(DataDirError::InUse(_)) | StartError::Listen { .. } | StartError::Log { .. }
+                )
+            };
+            let node = loop {
+                match start(config.clone()).await {
+                    Err(error) if held(&error) && Instant::now() < deadline => sleep(HEALTHY_EVERY).await,
+                    started => break started?,
+                }
+            };
+            self.nodes[index] = Some(node);
+            Ok(())
+        })
     }
 
     /// Changes the settings with which a node is started again.
@@ -290,10 +300,13 @@ impl DevCluster {
     }
 
     /// Stops all nodes.
-    pub async fn stop(self) {
-        for handle in self.nodes.into_iter().flatten() {
-            handle.stop().await;
-        }
+    #[inline(never)]
+    pub fn stop(self) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            for handle in self.nodes.into_iter().flatten() {
+                handle.stop().await;
+            }
+        })
     }
 }
 

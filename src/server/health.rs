@@ -102,7 +102,7 @@ impl HealthService {
             "",
             v1::kv_server::SERVICE_NAME,
             <v1::topology_server::TopologyServer<super::topology::TopologyService> as NamedService>::NAME,
-            <v1::admin_server::AdminServer<super::admin::AdminService> as NamedService>::NAME,
+            <super::admin::AdminService as NamedService>::NAME,
         ];
         match self.0.serves() {
             _ if !SERVICES.contains(&service) => ServingStatus::ServiceUnknown,

@@ -324,35 +324,41 @@ impl ServerHandle {
     /// Prepares a stop that clients do not notice. Hands the leadership of each partition to another node, if there is
     /// one that takes it at once. Then sends the clients to other nodes. All requests that arrive in the meantime are
     /// answered. Takes up to 9 s.
-    pub async fn hand_over(&self) {
-        self.process.lifecycle.begin(Stage::HandingOver);
-        if let Some(node) = self.node() {
-            self.process.scope.run(async move { hand_over_all(&node).await }).await;
-        }
-        self.process.lifecycle.begin(Stage::Closing);
-        if timeout(CLOSE_MAX, self.process.lifecycle.all_closed()).await.is_err() {
-            tracing::warn!("some clients still wait for answers; their connections are closed now");
-        }
+    #[inline(never)]
+    pub fn hand_over(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            self.process.lifecycle.begin(Stage::HandingOver);
+            if let Some(node) = self.node() {
+                self.process.scope.run(async move { hand_over_all(&node).await }).await;
+            }
+            self.process.lifecycle.begin(Stage::Closing);
+            if timeout(CLOSE_MAX, self.process.lifecycle.all_closed()).await.is_err() {
+                tracing::warn!("some clients still wait for answers; their connections are closed now");
+            }
+        })
     }
 
     /// Stops the node: ends connections, stops replicas, and releases the data directory.
-    pub async fn stop(self) {
-        self.process.lifecycle.begin(Stage::Closing);
-        let running = self.process.running.swap(None);
-        if let Some(running) = running {
-            running.responder.node().stop().await;
-            let _late = timeout(LAST_ROUND_MAX, self.process.write_last_round(running.owners.clone())).await;
-        }
-        let _late = timeout(LAST_ROUND_MAX, host::restarts::note_stop(Arc::clone(&self.process))).await;
-        let scope = Arc::clone(&self.process.scope);
-        self.kill();
-        // The last task that ends releases the data directory.
-        let ended = async {
-            while scope.live_tasks() > 0 {
-                sleep(Duration::from_millis(1)).await;
+    #[inline(never)]
+    pub fn stop(self) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            self.process.lifecycle.begin(Stage::Closing);
+            let running = self.process.running.swap(None);
+            if let Some(running) = running {
+                running.responder.node().stop().await;
+                let _late = timeout(LAST_ROUND_MAX, self.process.write_last_round(running.owners.clone())).await;
             }
-        };
-        let _late = timeout(END_MAX, ended).await;
+            let _late = timeout(LAST_ROUND_MAX, host::restarts::note_stop(Arc::clone(&self.process))).await;
+            let scope = Arc::clone(&self.process.scope);
+            self.kill();
+            // The last task that ends releases the data directory.
+            let ended = async {
+                while scope.live_tasks() > 0 {
+                    sleep(Duration::from_millis(1)).await;
+                }
+            };
+            let _late = timeout(END_MAX, ended).await;
+        })
     }
 
     /// Ends the node without warning, as a crash would: tasks and connections end wherever they are.
@@ -532,7 +538,7 @@ async fn serve_grpc(process: Arc<Process>, listener: net::Listener, switch: Kill
         // grpc_cli, grpcui and Postman use this version.
         .add_service(reflection().build_v1alpha().expect(MADE_BY_BUILD))
         .add_service(v1::topology_server::TopologyServer::new(topology::TopologyService(Arc::clone(&process))))
-        .add_service(v1::admin_server::AdminServer::new(admin::AdminService(Arc::clone(&process))))
+        .add_service(admin::AdminService(Arc::clone(&process)))
         .add_service(InternodeServer::new(internode::InternodeService(Arc::clone(&process))));
     calls::serve(port::listen::incoming(port::accept::Acceptor::new(listener), switch), kv, routes.prepare()).await;
 }

@@ -349,10 +349,10 @@ impl Call<'_> {
             return self.gets(requests).await;
         }
         if let Some(Op::Scan(_) | Op::Count(_)) = first {
-            return Box::pin(self.range_reads(requests)).await;
+            return self.range_reads(requests).await;
         }
         if let Some(Op::Verify(_)) = first {
-            return Box::pin(self.verifies(std::mem::take(requests))).await;
+            return self.verifies(std::mem::take(requests)).await;
         }
         if let Some(op) = first.filter(|op| names_leases(op) && !self.is_etcd)
             && let Err(error) = self.check_leases(op).await
@@ -361,31 +361,34 @@ impl Call<'_> {
             return vec![Err(error)];
         }
         if matches!(requests.as_slice(), [alone] if self.is_across(alone)) {
-            return vec![Box::pin(self.write_across(requests.remove(0))).await];
+            return vec![self.write_across(requests.remove(0)).await];
         }
         if is_write(first) {
             return self.writes(requests).await;
         }
         // Boxed, because the state of every call would be twice as large otherwise.
-        vec![Box::pin(self.other(requests.remove(0))).await]
+        vec![self.other(requests.remove(0)).await]
     }
 
     /// Executes a read that shares no bundle.
-    async fn other(&self, request: op::Request) -> Result<Answer, Error> {
-        let tokens = convert::tokens_of(request.route.and_then(|route| route.tokens));
-        match request.op.ok_or_else(op::unknown)? {
-            // It has no writes.
-            op @ Op::Transact(_) if names_other_keyspace(&op) => {
-                Err(Error::new(Reason::WrongPartition, "the transaction has rows of other keyspaces"))
+    #[inline(never)]
+    fn other(&self, request: op::Request) -> BoxFuture<'_, Result<Answer, Error>> {
+        Box::pin(async move {
+            let tokens = convert::tokens_of(request.route.and_then(|route| route.tokens));
+            match request.op.ok_or_else(op::unknown)? {
+                // It has no writes.
+                op @ Op::Transact(_) if names_other_keyspace(&op) => {
+                    Err(Error::new(Reason::WrongPartition, "the transaction has rows of other keyspaces"))
+                }
+                Op::Transact(transact) => self.verify(transact.request).await.map(Box::new).map(Answer::Transact),
+                Op::BatchGet(get) => self.batch_get(get).await.map(Answer::BatchGet),
+                // Boxed, because it waits for long, and the state of the others would wait with it.
+                Op::Watch(watch) => Box::pin(self.changes(watch, tokens)).await.map(Answer::Scan),
+                Op::Snapshot(_) => Err(Error::field("route", "a snapshot is not for one partition")),
+                // Gets, scans, counts, verifies, writes and sessions do not come here.
+                op => Err(Error::new(Reason::Internal, format!("replicas cannot execute {}", op.facts().method))),
             }
-            Op::Transact(transact) => self.verify(transact.request).await.map(Box::new).map(Answer::Transact),
-            Op::BatchGet(get) => self.batch_get(get).await.map(Answer::BatchGet),
-            // Boxed, because it waits for long, and the state of the others would wait with it.
-            Op::Watch(watch) => Box::pin(self.changes(watch, tokens)).await.map(Answer::Scan),
-            Op::Snapshot(_) => Err(Error::field("route", "a snapshot is not for one partition")),
-            // Gets, scans, counts, verifies, writes and sessions do not come here.
-            op => Err(Error::new(Reason::Internal, format!("replicas cannot execute {}", op.facts().method))),
-        }
+        })
     }
 
     /// Waits until the replica is as fresh as the options of a read ask for.

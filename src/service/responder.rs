@@ -43,6 +43,7 @@ use super::{
     request_counts::RequestCounts,
 };
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use futures_util::{Stream, StreamExt as _, stream};
 use meridian_base::{
     error::{Error, Outcome, Reason},
@@ -134,13 +135,14 @@ impl Responder {
     ///
     /// # Errors
     /// `VERSION_MISMATCH`, `INVALID_FIELD`, `PERMISSION_DENIED`, and those of any write.
-    pub async fn lease(
-        &self,
-        user: &str,
+    #[inline(never)]
+    pub fn lease<'f>(
+        &'f self,
+        user: &'f str,
         request: v1::LeaseRequest,
         deadline: Instant,
-    ) -> Result<v1::LeaseReply, Error> {
-        self.0.leases.execute(user, request, deadline).await
+    ) -> BoxFuture<'f, Result<v1::LeaseReply, Error>> {
+        Box::pin(async move { self.0.leases.execute(user, request, deadline).await })
     }
 
     /// The largest keys, values and batches that the node accepts.
@@ -219,21 +221,24 @@ impl Responder {
     }
 
     /// Has another node answer a request, for a client that cannot connect to that node.
-    pub async fn pass_on(&self, to: NodeId, request: op::Request) -> op::Reply {
-        // A request without a route asks a node to find the leader. This node can do that as well as another.
-        if to == self.node().id() || !is_answered_here(&request) {
-            return self.reply(request).await;
-        }
-        let (id, deadline) = (request.id, Instant::now() + self.patience(&request));
-        let Some(op) = &request.op else { return reply_of(id, Err(op::unknown())) };
-        let answer = if self.node().liveness().may_answer(to) {
-            self.0.router.caller().send(to, Outgoing { route: request.route, op }, deadline).await
-        } else {
-            // The request would wait for an answer until its deadline, and nobody would know its outcome.
-            let error = Error::new(Reason::Unreachable, format!("{} has no contact with {to}", self.node().id()));
-            Err(Error { outcome: op.is_write().then_some(Outcome::NotApplied), ..error })
-        };
-        answer.map_or_else(|error| reply_of(id, Err(error)), |reply| op::Reply { id, ..reply })
+    #[inline(never)]
+    pub fn pass_on(&self, to: NodeId, request: op::Request) -> BoxFuture<'_, op::Reply> {
+        Box::pin(async move {
+            // A request without a route asks a node to find the leader. This node can do that as well as another.
+            if to == self.node().id() || !is_answered_here(&request) {
+                return self.reply(request).await;
+            }
+            let (id, deadline) = (request.id, Instant::now() + self.patience(&request));
+            let Some(op) = &request.op else { return reply_of(id, Err(op::unknown())) };
+            let answer = if self.node().liveness().may_answer(to) {
+                self.0.router.caller().send(to, Outgoing { route: request.route, op }, deadline).await
+            } else {
+                // The request would wait for an answer until its deadline, and nobody would know its outcome.
+                let error = Error::new(Reason::Unreachable, format!("{} has no contact with {to}", self.node().id()));
+                Err(Error { outcome: op.is_write().then_some(Outcome::NotApplied), ..error })
+            };
+            answer.map_or_else(|error| reply_of(id, Err(error)), |reply| op::Reply { id, ..reply })
+        })
     }
 
     /// Answers a request that waits for changes or for a lock. Boxed, so that waiting takes little memory.

@@ -21,6 +21,7 @@ use super::BackupError;
 use bucket::Bucket;
 use bytes::Bytes;
 use folder::Folder;
+use futures_util::future::BoxFuture;
 use std::{collections::BTreeMap, time::Duration};
 
 /// A folder or a path in a bucket. Cheap to clone.
@@ -90,33 +91,43 @@ impl Target {
     }
 
     /// Reads a file. It counts as damaged if it is missing, or if the target works but cannot read this file.
-    pub(crate) async fn get(&self, path: &str) -> Result<Bytes, BackupError> {
-        let found = match &self.0 {
-            Store::Folder(folder) => folder.get(path).await?,
-            Store::Bucket(bucket) => bucket.get(path).await?,
-        };
-        found.ok_or_else(|| BackupError::damaged(path, "it is missing"))
+    #[inline(never)]
+    pub(crate) fn get<'f>(&'f self, path: &'f str) -> BoxFuture<'f, Result<Bytes, BackupError>> {
+        Box::pin(async move {
+            let found = match &self.0 {
+                Store::Folder(folder) => folder.get(path).await?,
+                Store::Bucket(bucket) => bucket.get(path).await?,
+            };
+            found.ok_or_else(|| BackupError::damaged(path, "it is missing"))
+        })
     }
 
     /// Removes a file, if it exists.
-    pub(crate) async fn remove(&self, path: &str) -> Result<(), BackupError> {
-        match &self.0 {
-            Store::Folder(folder) => folder.remove(path).await,
-            Store::Bucket(bucket) => bucket.remove(path).await,
-        }
+    #[inline(never)]
+    pub(crate) fn remove<'f>(&'f self, path: &'f str) -> BoxFuture<'f, Result<(), BackupError>> {
+        Box::pin(async move {
+            match &self.0 {
+                Store::Folder(folder) => folder.remove(path).await,
+                Store::Bucket(bucket) => bucket.remove(path).await,
+            }
+        })
     }
 
     /// The names of the folders at the top.
-    pub(crate) async fn folders(&self) -> Result<Vec<String>, BackupError> {
-        match &self.0 {
-            Store::Folder(folder) => folder.folders().await,
-            Store::Bucket(bucket) => bucket.folders().await,
-        }
+    #[inline(never)]
+    pub(crate) fn folders(&self) -> BoxFuture<'_, Result<Vec<String>, BackupError>> {
+        Box::pin(async move {
+            match &self.0 {
+                Store::Folder(folder) => folder.folders().await,
+                Store::Bucket(bucket) => bucket.folders().await,
+            }
+        })
     }
 
     /// The paths of the files in a folder at the top, with their sizes.
-    pub(crate) async fn files(&self, name: &str) -> Result<BTreeMap<String, u64>, BackupError> {
-        self.files_after(name, "").await
+    #[inline(never)]
+    pub(crate) fn files<'f>(&'f self, name: &'f str) -> BoxFuture<'f, Result<BTreeMap<String, u64>, BackupError>> {
+        Box::pin(async move { self.files_after(name, "").await })
     }
 
     /// As [`Self::files`], for those whose names sort behind `after`.

@@ -25,6 +25,7 @@ use super::{
     manifest::partial_id,
     series::begun_ms,
 };
+use futures_util::future::BoxFuture;
 use meridian_base::key::Version;
 use meridian_client::Time;
 use std::collections::BTreeMap;
@@ -91,14 +92,18 @@ impl Timeline {
     ///
     /// # Errors
     /// As [`Series::read`].
-    pub async fn read(target: &Target) -> Result<Self, BackupError> {
-        // In this order, the backup at the end of each gap is known.
-        let (files, unlisted) = match target.files(FOLDER).await {
-            Ok(files) => (files, None),
-            Err(error) => (BTreeMap::new(), Some(error.to_string())),
-        };
-        let files = files.into_iter().filter_map(|(path, bytes)| Some((ChangesFile::of_path(&path)?, bytes))).collect();
-        Ok(Self { series: Series::read(target).await?, files, unlisted })
+    #[inline(never)]
+    pub fn read(target: &Target) -> BoxFuture<'_, Result<Self, BackupError>> {
+        Box::pin(async move {
+            // In this order, the backup at the end of each gap is known.
+            let (files, unlisted) = match target.files(FOLDER).await {
+                Ok(files) => (files, None),
+                Err(error) => (BTreeMap::new(), Some(error.to_string())),
+            };
+            let files =
+                files.into_iter().filter_map(|(path, bytes)| Some((ChangesFile::of_path(&path)?, bytes))).collect();
+            Ok(Self { series: Series::read(target).await?, files, unlisted })
+        })
     }
 
     /// Fails if the files of changes are not known.

@@ -5,19 +5,16 @@
 
 use super::{Limits, RemoteCaller, Repeat};
 use crate::{channel::Channel, pipeline::RECEIVED_BYTES_MAX};
-use bytes::{Buf as _, BufMut as _, Bytes};
+use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use http::uri::PathAndQuery;
 use meridian_base::error::{Error, Reason};
+use meridian_proto::as_bytes::AsBytes;
 use parking_lot::Mutex;
 use prost::Message;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
-use tonic::{
-    Request, Response, Status,
-    client::Grpc,
-    codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder},
-};
+use tonic::{Request, Response, Status, client::Grpc};
 
 /// The header of the answer to an administrative change that names the nodes that have not confirmed it. It has their ids,
 /// with commas between them.
@@ -147,43 +144,5 @@ impl Unary {
             remote.warn_of_nodes_behind(&nodes);
         }
         Ok(response)
-    }
-}
-
-/// Passes messages on as they are.
-#[derive(Clone, Copy)]
-struct AsBytes;
-
-impl Codec for AsBytes {
-    type Encode = Bytes;
-    type Decode = Bytes;
-    type Encoder = Self;
-    type Decoder = Self;
-
-    fn encoder(&mut self) -> Self {
-        Self
-    }
-
-    fn decoder(&mut self) -> Self {
-        Self
-    }
-}
-
-impl Encoder for AsBytes {
-    type Item = Bytes;
-    type Error = Status;
-
-    fn encode(&mut self, message: Bytes, out: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        out.put_slice(&message);
-        Ok(())
-    }
-}
-
-impl Decoder for AsBytes {
-    type Item = Bytes;
-    type Error = Status;
-
-    fn decode(&mut self, message: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
-        Ok(Some(message.copy_to_bytes(message.remaining())))
     }
 }

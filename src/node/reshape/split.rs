@@ -24,6 +24,7 @@ use crate::{
     machines::{self, PartitionMachine},
 };
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use futures_util::future::BoxFuture;
 use meridian_base::{
     error::{Error, Outcome, Reason},
     feature::Level,
@@ -193,53 +194,58 @@ async fn run_planned(node: &Node, split: &SplitProposal) {
 ///
 /// # Errors
 /// When the partition cannot be split there. After `DEADLINE_EXCEEDED` the split may still happen.
-pub async fn split_partition(
+#[inline(never)]
+pub fn split_partition(
     node: &Node,
     id: PartitionId,
     at: SplitAt,
     deadline: Instant,
-) -> Result<PartitionId, Error> {
-    let mut asked: Option<Bytes> = None;
-    let child = loop {
-        let seen = node.routing.changes();
-        // If the driver's answer to the last attempt was lost, the split may have happened.
-        if let Some(child) = asked.as_ref().and_then(|at| partition_beginning_at(node, id, at)) {
-            return Ok(child);
-        }
-        let (bounds, at) = match &at {
-            SplitAt::Position(at) => (bounds_of(node, id)?, at.clone()),
-            SplitAt::Middle(by) => ask_split_point(node, id, *by, None, deadline).await?,
-            SplitAt::MiddleIfLarger(bytes) => ask_split_point(node, id, SplitBy::Bytes, Some(*bytes), deadline).await?,
+) -> BoxFuture<'_, Result<PartitionId, Error>> {
+    Box::pin(async move {
+        let mut asked: Option<Bytes> = None;
+        let child = loop {
+            let seen = node.routing.changes();
+            // If the driver's answer to the last attempt was lost, the split may have happened.
+            if let Some(child) = asked.as_ref().and_then(|at| partition_beginning_at(node, id, at)) {
+                return Ok(child);
+            }
+            let (bounds, at) = match &at {
+                SplitAt::Position(at) => (bounds_of(node, id)?, at.clone()),
+                SplitAt::Middle(by) => ask_split_point(node, id, *by, None, deadline).await?,
+                SplitAt::MiddleIfLarger(bytes) => {
+                    ask_split_point(node, id, SplitBy::Bytes, Some(*bytes), deadline).await?
+                }
+            };
+            asked = Some(at.clone());
+            match node.driver().execute(&Command::StartSplit { partition: id, bounds, at }, deadline).await {
+                Ok(placement::Reply::Splitting { child }) => break child,
+                Ok(other) => {
+                    return Err(Error::new(Reason::Internal, format!("the placement driver answered {other:?}")));
+                }
+                // The partition is changing in another way, or this node's map is old. The next map may allow the split.
+                Err(error) if error.reason == Reason::WrongPartition => {
+                    timeout_at(deadline, node.routing.changed_since(seen)).await.map_err(|_elapsed| error)?;
+                }
+                Err(error) => return Err(error),
+            }
         };
-        asked = Some(at.clone());
-        match node.driver().execute(&Command::StartSplit { partition: id, bounds, at }, deadline).await {
-            Ok(placement::Reply::Splitting { child }) => break child,
-            Ok(other) => {
-                return Err(Error::new(Reason::Internal, format!("the placement driver answered {other:?}")));
+        loop {
+            let seen = node.routing.changes();
+            let map = node.routing.map();
+            if map.partition(child).is_some() {
+                return Ok(child);
             }
-            // The partition is changing in another way, or this node's map is old. The next map may allow the split.
-            Err(error) if error.reason == Reason::WrongPartition => {
-                timeout_at(deadline, node.routing.changed_since(seen)).await.map_err(|_elapsed| error)?;
+            if map.partition(id).is_none() {
+                let message =
+                    format!("partition {id} is gone: its keyspace was dropped, or it was merged with a neighbour");
+                return Err(Error::field("partition", message));
             }
-            Err(error) => return Err(error),
+            timeout_at(deadline, node.routing.changed_since(seen)).await.map_err(|_elapsed| {
+                let message = format!("partition {id} is being split, but not in time; the split continues");
+                Error::new(Reason::DeadlineExceeded, message).outcome(Outcome::Unknown)
+            })?;
         }
-    };
-    loop {
-        let seen = node.routing.changes();
-        let map = node.routing.map();
-        if map.partition(child).is_some() {
-            return Ok(child);
-        }
-        if map.partition(id).is_none() {
-            let message =
-                format!("partition {id} is gone: its keyspace was dropped, or it was merged with a neighbour");
-            return Err(Error::field("partition", message));
-        }
-        timeout_at(deadline, node.routing.changed_since(seen)).await.map_err(|_elapsed| {
-            let message = format!("partition {id} is being split, but not in time; the split continues");
-            Error::new(Reason::DeadlineExceeded, message).outcome(Outcome::Unknown)
-        })?;
-    }
+    })
 }
 
 /// The partition of the same keyspace that begins at this position.

@@ -21,6 +21,7 @@ pub use tiling::Piece;
 
 use super::identity::DataDir;
 use directory::{Directory, Found};
+use futures_util::future::BoxFuture;
 use meridian_base::{
     error::Error,
     key::{KeyspaceId, PartitionId, ReplicaId, Span},
@@ -57,37 +58,43 @@ impl Stopped {
     /// # Errors
     /// `INVALID_FIELD` if one has no node or one of another cluster; `CORRUPT` if it has no map that can be read;
     /// `VERSION_MISMATCH` if a newer release has written it.
-    pub async fn read(dirs: &[&DataDir]) -> Result<Self, Error> {
-        let (mut map, mut newest) = (Map::default(), BTreeMap::<PartitionId, Found>::new());
-        let (mut faults, mut read, mut last) = (Vec::new(), Vec::new(), LogPosition::default());
-        for dir in dirs {
-            let mut found = Directory::read(dir).await?;
-            if map.version() > 0 && map.cluster_id() != found.map.cluster_id() {
-                return Err(Error::field("data", format!("{} belongs to another cluster", dir.path().display())));
-            }
-            for replica in found.replicas {
-                let at = |found: &Found| (found.last.term, found.last.index);
-                if newest.get(&replica.id).is_none_or(|other| at(other) < at(&replica)) {
-                    newest.insert(replica.id, replica);
+    #[inline(never)]
+    pub fn read<'f>(dirs: &'f [&'f DataDir]) -> BoxFuture<'f, Result<Self, Error>> {
+        Box::pin(async move {
+            let (mut map, mut newest) = (Map::default(), BTreeMap::<PartitionId, Found>::new());
+            let (mut faults, mut read, mut last) = (Vec::new(), Vec::new(), LogPosition::default());
+            for dir in dirs {
+                let mut found = Directory::read(dir).await?;
+                if map.version() > 0 && map.cluster_id() != found.map.cluster_id() {
+                    return Err(Error::field("data", format!("{} belongs to another cluster", dir.path().display())));
+                }
+                for replica in found.replicas {
+                    let at = |found: &Found| (found.last.term, found.last.index);
+                    if newest.get(&replica.id).is_none_or(|other| at(other) < at(&replica)) {
+                        newest.insert(replica.id, replica);
+                    }
+                }
+                last = LogPosition { index: last.index.max(found.last.index), term: last.term.max(found.last.term) };
+                faults.append(&mut found.faults);
+                read.append(&mut found.read);
+                if found.map.version() > map.version() {
+                    map = found.map;
                 }
             }
-            last = LogPosition { index: last.index.max(found.last.index), term: last.term.max(found.last.term) };
-            faults.append(&mut found.faults);
-            read.append(&mut found.read);
-            if found.map.version() > map.version() {
-                map = found.map;
-            }
-        }
-        let copying = newest.values().filter(|found| found.is_copying);
-        let mut losses: Vec<_> = copying.clone().map(|found| (found.keyspace, found.store.span().clone())).collect();
-        faults.extend(
-            copying.map(|found| format!("{} was still being copied to this node, and may lack many rows", found.id)),
-        );
-        let index = map.partition_table().values().map(|partition| partition.epoch.members).fold(last.index, u64::max);
-        let beyond = LogPosition { index: index + INDEX_GAP, term: last.term + TERM_GAP };
-        let (pieces, gaps) = tiling::choose(&map, newest.into_values().collect(), beyond.index);
-        losses.retain(|(id, _)| map.keyspaces().contains_key(id));
-        losses.extend(gaps.iter().cloned());
-        Ok(Self { map, pieces, gaps, losses, faults, beyond, read })
+            let copying = newest.values().filter(|found| found.is_copying);
+            let mut losses: Vec<_> =
+                copying.clone().map(|found| (found.keyspace, found.store.span().clone())).collect();
+            faults.extend(
+                copying
+                    .map(|found| format!("{} was still being copied to this node, and may lack many rows", found.id)),
+            );
+            let index =
+                map.partition_table().values().map(|partition| partition.epoch.members).fold(last.index, u64::max);
+            let beyond = LogPosition { index: index + INDEX_GAP, term: last.term + TERM_GAP };
+            let (pieces, gaps) = tiling::choose(&map, newest.into_values().collect(), beyond.index);
+            losses.retain(|(id, _)| map.keyspaces().contains_key(id));
+            losses.extend(gaps.iter().cloned());
+            Ok(Self { map, pieces, gaps, losses, faults, beyond, read })
+        })
     }
 }

@@ -17,6 +17,7 @@
 
 use super::census::{Census, SLEEPERS_EVERY};
 use crate::{Node, Partition, clock::hlc::AHEAD_MS_MAX, machines::PartitionMachine};
+use futures_util::future::BoxFuture;
 use meridian_base::{
     error::{Error, Reason},
     key::{VERSION_COUNTER_BITS, Version},
@@ -109,14 +110,17 @@ pub(crate) fn follow_settings(map: &Map, partitions: &[Arc<Partition>]) {
     }
 }
 
-async fn write(partition: &Partition, op: kv::Op, deadline: Instant) -> Result<(), Error> {
-    let (write, mut permit) = (kv::Write { session: None, op }, partition.write_permit(deadline));
-    permit.admit(&write, 0)?;
-    let written = partition.write_all(vec![write], permit).await;
-    for result in written {
-        result?.reply.answer.map_err(Error::from)?;
-    }
-    Ok(())
+#[inline(never)]
+fn write(partition: &Partition, op: kv::Op, deadline: Instant) -> BoxFuture<'_, Result<(), Error>> {
+    Box::pin(async move {
+        let (write, mut permit) = (kv::Write { session: None, op }, partition.write_permit(deadline));
+        permit.admit(&write, 0)?;
+        let written = partition.write_all(vec![write], permit).await;
+        for result in written {
+            result?.reply.answer.map_err(Error::from)?;
+        }
+        Ok(())
+    })
 }
 
 /// Releases the holds of the partitions that this node leads and that nobody watches any more.

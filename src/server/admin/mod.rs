@@ -6,6 +6,7 @@ pub(crate) mod alter;
 pub(crate) mod backups;
 mod create;
 mod crossings;
+mod dispatch;
 mod etcd_stores;
 pub(crate) mod explain;
 pub(crate) mod findings;
@@ -24,7 +25,6 @@ use super::{
     access::Sender,
     dropped,
     effect::Ending,
-    port::methods::methods,
     quotas, respond,
     rows::kv,
     topology::{keyspace_to_pb, node_to_pb, partitions::check_whole, visible, visible_keyspaces},
@@ -44,7 +44,6 @@ use std::{
 };
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
-use v1::admin_server::Admin;
 
 /// How long a request waits for the placement driver.
 const DRIVER_DEADLINE: Duration = Duration::from_secs(10);
@@ -324,7 +323,7 @@ impl AdminService {
         self.0.change(&sender, &self.keyspace_of(request.partition), what, Ending::by(deadline), recovery).await
     }
 
-    async fn explain_partition(
+    pub(crate) async fn explain_partition(
         &self,
         request: Request<v1::ExplainPartitionRequest>,
     ) -> Result<Response<v1::ExplainPartitionReply>, Status> {
@@ -337,7 +336,10 @@ impl AdminService {
         respond(explanation.await)
     }
 
-    async fn diagnose(&self, request: Request<v1::DiagnoseRequest>) -> Result<Response<v1::DiagnoseReply>, Status> {
+    pub(crate) async fn diagnose(
+        &self,
+        request: Request<v1::DiagnoseRequest>,
+    ) -> Result<Response<v1::DiagnoseReply>, Status> {
         let sender = Sender::of(&request);
         respond(self.node().and_then(|node| explain::diagnose(&self.0, &node, &sender, &request.get_ref().if_lost)))
     }
@@ -548,46 +550,5 @@ impl AdminService {
         let (sender, request) = (Sender::of(&request), request.into_inner());
         let what = if request.accept_data_loss { "recover the cluster from this node" } else { "" };
         self.0.audited(&sender, ALL, what, Box::pin(self.0.recover_cluster(request))).await
-    }
-}
-
-impl Admin for AdminService {
-    methods! { AdminService:
-        init(v1::InitRequest) -> v1::InitReply,
-        cluster_status(v1::ClusterStatusRequest) -> v1::ClusterStatusReply,
-        list_nodes(v1::ListNodesRequest) -> v1::ListNodesReply,
-        set_node_standing(v1::SetNodeStandingRequest) -> v1::SetNodeStandingReply,
-        replace_node(v1::ReplaceNodeRequest) -> v1::ReplaceNodeReply,
-        raise_feature_level(v1::RaiseFeatureLevelRequest) -> v1::RaiseFeatureLevelReply,
-        require_tls(v1::RequireTlsRequest) -> v1::RequireTlsReply,
-        create_keyspace(v1::CreateKeyspaceRequest) -> v1::CreateKeyspaceReply,
-        alter_keyspace(v1::AlterKeyspaceRequest) -> v1::AlterKeyspaceReply,
-        set_replicas(v1::SetReplicasRequest) -> v1::SetReplicasReply,
-        set_leader_zones(v1::SetLeaderZonesRequest) -> v1::SetLeaderZonesReply,
-        list_keyspaces(v1::ListKeyspacesRequest) -> v1::ListKeyspacesReply,
-        get_keyspace(v1::GetKeyspaceRequest) -> v1::GetKeyspaceReply,
-        split_partition(v1::SplitPartitionRequest) -> v1::SplitPartitionReply,
-        merge_partition(v1::MergePartitionRequest) -> v1::MergePartitionReply,
-        recover_partition(v1::RecoverPartitionRequest) -> v1::RecoverPartitionReply,
-        explain_partition(v1::ExplainPartitionRequest) -> v1::ExplainPartitionReply,
-        diagnose(v1::DiagnoseRequest) -> v1::DiagnoseReply,
-        list_users(v1::ListUsersRequest) -> v1::ListUsersReply,
-        set_user(v1::SetUserRequest) -> v1::SetUserReply,
-        drop_keyspace(v1::DropKeyspaceRequest) -> v1::DropKeyspaceReply,
-        purge_keyspace(v1::PurgeKeyspaceRequest) -> v1::PurgeKeyspaceReply,
-        restore_keyspace(v1::RestoreKeyspaceRequest) -> v1::RestoreKeyspaceReply,
-        set_quota(v1::SetQuotaRequest) -> v1::SetQuotaReply,
-        advance_etcd(v1::AdvanceEtcdRequest) -> v1::AdvanceEtcdReply,
-        advance_etcd_store(v1::AdvanceEtcdStoreRequest) -> v1::AdvanceEtcdReply,
-        list_etcd_stores(v1::ListEtcdStoresRequest) -> v1::ListEtcdStoresReply,
-        get_etcd_access(v1::GetEtcdAccessRequest) -> v1::GetEtcdAccessReply,
-        set_etcd_user(v1::SetEtcdUserRequest) -> v1::SetUserReply,
-        set_etcd_role(v1::SetEtcdRoleRequest) -> v1::SetUserReply,
-        list_quotas(v1::ListQuotasRequest) -> v1::ListQuotasReply,
-        recover_cluster(v1::RecoverClusterRequest) -> v1::RecoverClusterReply,
-        report_backup(v1::ReportBackupRequest) -> v1::ReportBackupReply,
-        report_restore(v1::ReportRestoreRequest) -> v1::ReportRestoreReply,
-        import_etcd(v1::ImportEtcdRequest) -> v1::ImportEtcdReply,
-        verify_cluster(v1::VerifyClusterRequest) -> v1::VerifyClusterReply,
     }
 }

@@ -33,7 +33,6 @@ use std::{
 };
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
-use v1::admin_server::Admin as _;
 
 /// The bytes of a value that a list of rows shows.
 const VALUE_SHOWN_MAX: usize = 160;

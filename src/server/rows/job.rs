@@ -56,7 +56,7 @@ impl Job {
             Ok(running) => {
                 let reply = match pass_to {
                     None => running.responder.reply_to_watch(request).await,
-                    Some(node) => Box::pin(running.responder.pass_on(node, *request)).await,
+                    Some(node) => running.responder.pass_on(node, *request).await,
                 };
                 let checked = process.check_still(running.responder.node(), &self.sender, false);
                 checked.map_or_else(|error| reply_of(id, Err(error)), |()| reply)
@@ -114,7 +114,7 @@ impl Job {
             };
             let reply = match pass_to {
                 None => running.responder.reply(request).await,
-                Some(node) => Box::pin(running.responder.pass_on(node, request)).await,
+                Some(node) => running.responder.pass_on(node, request).await,
             };
             final_reply(&process, reply, &process.check_still(running.responder.node(), &self.sender, is_write))
         };

@@ -20,6 +20,7 @@ use super::{
     replica::{Replica, cluster_id_of, full_members, members_of, not_open, store_of},
 };
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use meridian_base::{
     error::{Error, ErrorKind, Outcome, Reason},
     feature::Level,
@@ -236,7 +237,7 @@ impl Etcd {
                 if !call.creates_store {
                     return Err(error);
                 }
-                error = Box::pin(self.open(deadline)).await.err().unwrap_or(error);
+                error = self.open(deadline).await.err().unwrap_or(error);
                 // The call itself was not executed.
                 error.outcome = None;
             }
@@ -412,31 +413,35 @@ impl Etcd {
     }
 
     /// Creates the keyspace of the default store if there is none and none was dropped, and then writes the first entry.
-    async fn open(&self, deadline: Instant) -> Result<(), Error> {
-        let (node, map) = (&self.node, self.node.routing().map());
-        if store_of(node, &self.name).is_some() {
-            return self.attempt(&Call::of_action(Action::Advance(0)), true, deadline).await.map(drop);
-        }
-        let is_known = |map: &Map| map.etcd_store(&self.name).is_some();
-        if *self.name != *ETCD_KEYSPACE && self.wait_for_map(deadline, is_known).await {
-            return Ok(());
-        }
-        check_may_create(&map, &self.name)?;
-        let create = CreateKeyspace {
-            name: ETCD_KEYSPACE.to_owned(),
-            kind: KeyKind::Bytes,
-            layout: Layout::Ordered,
-            replicas: 0,
-            split_points: SplitPoints::Even(1),
-            avoid: node.avoided_by_etcd(0),
-        };
-        match node.driver().execute(&Command::CreateKeyspace(create), deadline).await {
-            // An operator has created it with another number of replicas, and this node does not know that yet.
-            Err(error) if error.kind() != ErrorKind::KeyspaceExists => return Err(error),
-            _ => {}
-        }
-        let _late = timeout_at(deadline.min(Instant::now() + PAUSES.1), node.routing().newer_than(map.version())).await;
-        Ok(())
+    #[inline(never)]
+    fn open(&self, deadline: Instant) -> BoxFuture<'_, Result<(), Error>> {
+        Box::pin(async move {
+            let (node, map) = (&self.node, self.node.routing().map());
+            if store_of(node, &self.name).is_some() {
+                return self.attempt(&Call::of_action(Action::Advance(0)), true, deadline).await.map(drop);
+            }
+            let is_known = |map: &Map| map.etcd_store(&self.name).is_some();
+            if *self.name != *ETCD_KEYSPACE && self.wait_for_map(deadline, is_known).await {
+                return Ok(());
+            }
+            check_may_create(&map, &self.name)?;
+            let create = CreateKeyspace {
+                name: ETCD_KEYSPACE.to_owned(),
+                kind: KeyKind::Bytes,
+                layout: Layout::Ordered,
+                replicas: 0,
+                split_points: SplitPoints::Even(1),
+                avoid: node.avoided_by_etcd(0),
+            };
+            match node.driver().execute(&Command::CreateKeyspace(create), deadline).await {
+                // An operator has created it with another number of replicas, and this node does not know that yet.
+                Err(error) if error.kind() != ErrorKind::KeyspaceExists => return Err(error),
+                _ => {}
+            }
+            let _late =
+                timeout_at(deadline.min(Instant::now() + PAUSES.1), node.routing().newer_than(map.version())).await;
+            Ok(())
+        })
     }
 }
 

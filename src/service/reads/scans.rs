@@ -10,6 +10,7 @@ use super::{
 };
 use crate::{executor::Call, pages::Turn, read_point::Freshness};
 use bytes::BytesMut;
+use futures_util::future::BoxFuture;
 use meridian_base::error::Error;
 use meridian_client::query::PAGE_BYTES_MAX;
 use meridian_kv::{self as kv, Keys, NoRows, SCAN_EXAMINED_MAX};
@@ -35,28 +36,34 @@ struct Slice<'a> {
 impl Call<'_> {
     /// Answers the first of these scans or counts, removes them, and returns one answer for each, in order. It answers at least
     /// one.
-    pub(crate) async fn range_reads(&self, requests: &mut Vec<op::Request>) -> Vec<Result<Answer, Error>> {
-        let mut reads = Vec::with_capacity(requests.len());
-        let mut refusals = Vec::new();
-        for (at, request) in requests.iter().enumerate() {
-            match RangeRead::of(request, self) {
-                Ok(read) => reads.push(read),
-                Err(error) => refusals.push((at, error)),
+    #[inline(never)]
+    pub(crate) fn range_reads<'f>(
+        &'f self,
+        requests: &'f mut Vec<op::Request>,
+    ) -> BoxFuture<'f, Vec<Result<Answer, Error>>> {
+        Box::pin(async move {
+            let mut reads = Vec::with_capacity(requests.len());
+            let mut refusals = Vec::new();
+            for (at, request) in requests.iter().enumerate() {
+                match RangeRead::of(request, self) {
+                    Ok(read) => reads.push(read),
+                    Err(error) => refusals.push((at, error)),
+                }
             }
-        }
-        let mut answers = match requests[0].op.as_ref().filter(|_| !reads.is_empty()) {
-            Some(first) => {
-                self.answer_slice(first, &mut reads).await.unwrap_or_else(|error| vec![Err(error); reads.len()])
+            let mut answers = match requests[0].op.as_ref().filter(|_| !reads.is_empty()) {
+                Some(first) => {
+                    self.answer_slice(first, &mut reads).await.unwrap_or_else(|error| vec![Err(error); reads.len()])
+                }
+                None => Vec::new(),
+            };
+            for (at, error) in refusals {
+                if at <= answers.len() {
+                    answers.insert(at, Err(error));
+                }
             }
-            None => Vec::new(),
-        };
-        for (at, error) in refusals {
-            if at <= answers.len() {
-                answers.insert(at, Err(error));
-            }
-        }
-        requests.drain(..answers.len());
-        answers
+            requests.drain(..answers.len());
+            answers
+        })
     }
 
     /// Answers the first reads, which have the kind and the options of `op`. An error is that of all reads.

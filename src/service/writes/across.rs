@@ -9,6 +9,7 @@ use crate::{
     convert::{self, Rules},
     executor::{Call, keyspace_unknown, names_other_keyspace},
 };
+use futures_util::future::BoxFuture;
 use meridian_base::{
     error::{Error, Reason},
     feature::Level,
@@ -86,35 +87,39 @@ impl Call<'_> {
     }
 
     /// Executes a request that [`is_across`].
-    pub(crate) async fn write_across(&self, request: op::Request) -> Result<Answer, Error> {
-        let (op, map) = (request.op.ok_or_else(op::unknown)?, self.node.routing().map());
-        let ([rows, ranges, items], answer_bytes_max) = (keyspaces(&map, &op)?, answer_bytes_max(&op));
-        // Each key is checked against its own keyspace below.
-        let write = Rules { kind: KeyKind::Bytes, ..self.rules }.write(op, None)?.ok_or_else(op::unknown)?;
-        let checked =
-            if let kv::Op::Transaction(transaction) = &write.op { transaction.checks.rows.as_slice() } else { &[] };
-        let written = write.op.items().iter().map(|item| &item.key).zip(&items);
-        for (key, keyspace) in written.chain(checked.iter().map(|row| &row.key).zip(&rows)) {
-            query::check_key(keyspace.kind, key)?;
-        }
-        let Some((first, keyspace)) = write.op.items().first().zip(items.first()) else {
-            return Err(Error::field("route", "a transaction without writes is not for one partition"));
-        };
-        let id = self.partition.id;
-        if map.locate(keyspace.id, &position(keyspace.layout, &first.key)).is_none_or(|anchor| anchor.id != id) {
-            let message = format!("partition {id} does not have the first key that the request writes");
-            return Err(Error::new(Reason::WrongPartition, message).hint(self.node.hint(id)));
-        }
-        self.node.feature_level().require(Level::THIRD, "writing to several partitions at once")?;
-        self.check_increments(&write.op)?;
-        let homes =
-            |of: Vec<&Keyspace>| of.iter().map(|found| kv::Home { keyspace: found.id, layout: found.layout }).collect();
-        let homes = kv::Homes { rows: homes(rows), ranges: homes(ranges), items: homes(items) };
-        let asked = AskedWrite { keys: convert::keys_of(&write.op) };
-        let request = Request { write, homes, answer_bytes_max, deadline: self.deadline };
-        let concluded = Coordinator::commit(Arc::clone(self.carrier), Arc::clone(&self.partition), request).await?;
-        let infos = self.infos_of(&concluded, asked.keys.len());
-        Ok(answer_of(&asked, concluded.answer?, |item| infos[item].clone()))
+    #[inline(never)]
+    pub(crate) fn write_across(&self, request: op::Request) -> BoxFuture<'_, Result<Answer, Error>> {
+        Box::pin(async move {
+            let (op, map) = (request.op.ok_or_else(op::unknown)?, self.node.routing().map());
+            let ([rows, ranges, items], answer_bytes_max) = (keyspaces(&map, &op)?, answer_bytes_max(&op));
+            // Each key is checked against its own keyspace below.
+            let write = Rules { kind: KeyKind::Bytes, ..self.rules }.write(op, None)?.ok_or_else(op::unknown)?;
+            let checked =
+                if let kv::Op::Transaction(transaction) = &write.op { transaction.checks.rows.as_slice() } else { &[] };
+            let written = write.op.items().iter().map(|item| &item.key).zip(&items);
+            for (key, keyspace) in written.chain(checked.iter().map(|row| &row.key).zip(&rows)) {
+                query::check_key(keyspace.kind, key)?;
+            }
+            let Some((first, keyspace)) = write.op.items().first().zip(items.first()) else {
+                return Err(Error::field("route", "a transaction without writes is not for one partition"));
+            };
+            let id = self.partition.id;
+            if map.locate(keyspace.id, &position(keyspace.layout, &first.key)).is_none_or(|anchor| anchor.id != id) {
+                let message = format!("partition {id} does not have the first key that the request writes");
+                return Err(Error::new(Reason::WrongPartition, message).hint(self.node.hint(id)));
+            }
+            self.node.feature_level().require(Level::THIRD, "writing to several partitions at once")?;
+            self.check_increments(&write.op)?;
+            let homes = |of: Vec<&Keyspace>| {
+                of.iter().map(|found| kv::Home { keyspace: found.id, layout: found.layout }).collect()
+            };
+            let homes = kv::Homes { rows: homes(rows), ranges: homes(ranges), items: homes(items) };
+            let asked = AskedWrite { keys: convert::keys_of(&write.op) };
+            let request = Request { write, homes, answer_bytes_max, deadline: self.deadline };
+            let concluded = Coordinator::commit(Arc::clone(self.carrier), Arc::clone(&self.partition), request).await?;
+            let infos = self.infos_of(&concluded, asked.keys.len());
+            Ok(answer_of(&asked, concluded.answer?, |item| infos[item].clone()))
+        })
     }
 
     /// Says for each item where it was written. The session token of the first one covers all partitions.

@@ -8,6 +8,7 @@ use crate::{
     reads::locks::ReadLocks,
 };
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use meridian_base::{
     error::{Error, Reason},
     key::Tokens,
@@ -84,28 +85,31 @@ fn not_applied(failed: kv::Failed) -> v1::TransactReply {
 
 impl Call<'_> {
     /// Answers verifies with the same options after one leadership check. Returns one answer for each, in order.
-    pub(crate) async fn verifies(&self, requests: Vec<op::Request>) -> Vec<Result<Answer, Error>> {
-        let mut options = None;
-        let checks_of = |request: op::Request| {
-            let Some(Op::Verify(verify)) = request.op else { return Err(op::unknown()) };
-            options = verify.options;
-            self.checks_to_verify(verify.request)
-        };
-        let all: Vec<_> = requests.into_iter().map(checks_of).collect();
-        let point = match self.wait_until_fresh(options).await {
-            Ok(point) => point,
-            Err(error) => return all.into_iter().map(|checks| checks.and_then(|_| Err(error.clone()))).collect(),
-        };
-        let mut locks = self.read_locks(&point, all.len() == 1);
-        let mut answers = Vec::with_capacity(all.len());
-        for checks in all {
-            locks.next_read();
-            answers.push(match checks {
-                Ok(checks) => self.evaluate(&checks, &point, &mut locks).await.map(Box::new).map(Answer::Verify),
-                Err(error) => Err(error),
-            });
-        }
-        answers
+    #[inline(never)]
+    pub(crate) fn verifies(&self, requests: Vec<op::Request>) -> BoxFuture<'_, Vec<Result<Answer, Error>>> {
+        Box::pin(async move {
+            let mut options = None;
+            let checks_of = |request: op::Request| {
+                let Some(Op::Verify(verify)) = request.op else { return Err(op::unknown()) };
+                options = verify.options;
+                self.checks_to_verify(verify.request)
+            };
+            let all: Vec<_> = requests.into_iter().map(checks_of).collect();
+            let point = match self.wait_until_fresh(options).await {
+                Ok(point) => point,
+                Err(error) => return all.into_iter().map(|checks| checks.and_then(|_| Err(error.clone()))).collect(),
+            };
+            let mut locks = self.read_locks(&point, all.len() == 1);
+            let mut answers = Vec::with_capacity(all.len());
+            for checks in all {
+                locks.next_read();
+                answers.push(match checks {
+                    Ok(checks) => self.evaluate(&checks, &point, &mut locks).await.map(Box::new).map(Answer::Verify),
+                    Err(error) => Err(error),
+                });
+            }
+            answers
+        })
     }
 
     /// Checks what a transaction without writes has read in this partition.

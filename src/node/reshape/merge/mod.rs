@@ -31,6 +31,7 @@ use crate::{
     machines::{self, DriverMachine},
 };
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use futures_util::future::BoxFuture;
 use meridian_base::{
     error::{Error, Outcome, Reason},
     feature::Level,
@@ -321,13 +322,14 @@ async fn keeps_history(node: &Node, right: PartitionId) -> bool {
 ///
 /// # Errors
 /// When the two cannot be merged, or the merge was cancelled. After `DEADLINE_EXCEEDED` it may still happen.
-pub async fn merge_partitions(
+#[inline(never)]
+pub fn merge_partitions(
     node: &Node,
     id: PartitionId,
     with: Option<PartitionId>,
     deadline: Instant,
-) -> Result<[PartitionId; 2], Error> {
-    merge_for(Origin::Operator, node, id, with, deadline).await
+) -> BoxFuture<'_, Result<[PartitionId; 2], Error>> {
+    Box::pin(async move { merge_for(Origin::Operator, node, id, with, deadline).await })
 }
 
 async fn merge_for(
