@@ -1,10 +1,11 @@
 #!/usr/bin/env python3
-"""Tests .ci/steps.sh with stand-in steps."""
+"""Tests .ci/steps.sh with stand-in steps, .ci/changed.sh, and .ci/incremental."""
 
 import os
 import re
 import signal
 import subprocess
+import sys
 import tempfile
 import time
 import unittest
@@ -25,10 +26,10 @@ THREE_STEPS = """
 
 def results(output: str) -> list[tuple[str, str]]:
     """The names and results in the list at the end."""
-    return re.findall(r"^(\S+) +(?:\d+ s|-)  (ok|FAILED|NO RESULT)$", output, re.MULTILINE)
+    return re.findall(r"^(\S+)(?: +(?:\d+ s|-)){3}  (ok|FAILED|NO RESULT)$", output, re.MULTILINE)
 
 
-class Steps(unittest.TestCase):
+class InFolder(unittest.TestCase):
     def setUp(self) -> None:
         folder = tempfile.TemporaryDirectory()
         self.addCleanup(folder.cleanup)
@@ -71,6 +72,8 @@ class Steps(unittest.TestCase):
             self.assertLess(time.monotonic(), end)
             time.sleep(0.01)
 
+
+class Steps(InFolder):
     def test_all_steps_run_in_their_order(self) -> None:
         output = self.ended(self.start(THREE_STEPS), 0)
         self.assertEqual(self.ran(), ["two", "one", "two-more"])
@@ -89,7 +92,7 @@ class Steps(unittest.TestCase):
 
     def test_a_step_ends_at_its_first_failure_and_the_others_go_on(self) -> None:
         failures = ["false", "false | true", "inner", "word=$(false; echo)", "exit 3", 'echo "$unset"', "kill $BASHPID"]
-        for how in "run", "begin":
+        for how in "run", "begin", "beside":
             for failure in failures:
                 with self.subTest(how=how, failure=failure):
                     (self.folder / "ran").unlink(missing_ok=True)
@@ -118,7 +121,17 @@ class Steps(unittest.TestCase):
         """
         output = self.ended(self.start(steps), 0)
         self.assertEqual(self.ran(), ["front", "back", "last"])
-        self.assertRegex(output, r"\nback +[1-9]\d* s  ok\n")
+        self.assertRegex(output, r"\nback +\d+ s +[1-9]\d* s +\d+ s  ok\n")
+
+    def test_cpu_time_counts_only_for_the_step_that_used_it(self) -> None:
+        steps = f"""
+            step_busy() {{ "{sys.executable}" -c 'import time\nwhile time.process_time() < 2: pass'; echo >done; }}
+            step_idle() {{ read -r <done; sleep 1; }}
+            all_steps() {{ mkfifo done; begin idle; run busy; }}
+        """
+        output = self.ended(self.start(steps), 0)
+        self.assertRegex(output, r"\nbusy .* 2 s  ok\n")
+        self.assertRegex(output, r"\nidle .* 0 s  ok\n")
 
     def test_a_signal_ends_all_steps_and_starts_no_other(self) -> None:
         for how in signal.SIGINT, signal.SIGTERM:
@@ -144,6 +157,100 @@ class Steps(unittest.TestCase):
         self.assertIn(("first", "ok"), results(output))
         self.assertIn(("later", "NO RESULT"), results(output))
         self.eventually(lambda: not any(Path(f"/proc/{pid}/cwd").exists() for pid in pids))
+
+
+class Changed(InFolder):
+    """Uses the real table, with a stand-in for each real step."""
+
+    def setUp(self) -> None:
+        super().setUp()
+        self.names = re.findall(r"^step_([\w-]+)\(\)", STEPS.with_name("run").read_text(), re.MULTILINE)
+        self.steps = f'. "{STEPS.with_name("changed.sh")}"\nall_steps() {{ run {" ".join(self.names)}; }}\n'
+        for name in self.names:
+            self.steps += f"step_{name}() {{ echo {name} $(parts_of {name}) | tr ' ' : >>ran; }}\n"
+
+        (self.folder / ".gitignore").write_text("ran\ntmp\n")
+        self.edit("src/kv/lib.rs", "clients/go/client.go")
+        self.git("init")
+        self.git("add", ".")
+        self.git("commit", "-m", "first")
+
+    def git(self, *arguments: str) -> None:
+        settings = ["-c", "user.name=test", "-c", "user.email=test@localhost", "-c", "commit.gpgsign=false"]
+        subprocess.run(["git", *settings, *arguments], cwd=self.folder, check=True, capture_output=True)
+
+    def edit(self, *paths: str) -> None:
+        for path in paths:
+            (self.folder / path).parent.mkdir(parents=True, exist_ok=True)
+            with open(self.folder / path, "a") as file:
+                file.write("a line\n")
+
+    def chosen(self, *arguments: str, code: int = 0) -> set[str]:
+        (self.folder / "ran").unlink(missing_ok=True)
+        self.ended(self.start(self.steps, "changed", *arguments), code)
+        return set(self.ran())
+
+    def test_edited_and_new_files_choose_their_layers(self) -> None:
+        self.edit("src/kv/lib.rs", "src/log/ein größerer.rs")
+        self.assertEqual(self.chosen(), {"format", "clippy", "quick-tests", "unit-tests:kv:log"})
+
+    def test_a_moved_file_counts_at_both_places(self) -> None:
+        self.git("mv", "clients/go", "clients/java")
+        self.assertEqual(self.chosen(), {"conformance:go:java"})
+
+    def test_a_whole_step_includes_its_parts(self) -> None:
+        self.edit("clients/go/client.go", "clients/conformance/requirements.txt")
+        self.assertEqual(self.chosen(), {"conformance", "recipes"})
+
+    def test_an_unknown_file_runs_everything(self) -> None:
+        self.edit("src/kv/lib.rs", "new/file")
+        self.assertEqual(self.chosen(), set(self.names))
+
+    def test_commits_count_since_the_named_one(self) -> None:
+        self.edit("clients/go/client.go")
+        self.git("commit", "-am", "second")
+        self.assertEqual(self.chosen(), set())
+        self.assertEqual(self.chosen("HEAD~"), {"conformance:go"})
+        for wrong in ["nowhere"], ["--help"], ["HEAD", "HEAD"]:
+            self.assertEqual(self.chosen(*wrong, code=2), set())
+
+    def test_the_table_names_only_real_steps(self) -> None:
+        script = '. .ci/changed.sh; git ls-files | while read -r path; do steps_for "$path"; done'
+        words = subprocess.check_output(["bash", "-c", script], cwd=STEPS.parents[1], text=True).split()
+        self.assertEqual({word.split(":")[0] for word in words} - set(self.names), {"all"})
+
+
+class Incremental(InFolder):
+    def cargo_env(self) -> dict[str, str]:
+        others = {name: value for name, value in os.environ.items() if not name.startswith("CARGO_")}
+        return others | {"CARGO_HOME": str(self.folder)}
+
+    def turn(self, state: str) -> int:
+        command = [str(STEPS.with_name("incremental")), state]
+        return subprocess.run(command, env=self.cargo_env(), capture_output=True, check=False).returncode
+
+    def is_incremental(self) -> bool:
+        manifest = '[package]\nname = "a"\n[lib]\npath = "a.rs"\n[profile.dev]\nincremental = false\n'
+        (self.folder / "Cargo.toml").write_text(manifest)
+        (self.folder / "a.rs").touch()
+        command = ["cargo", "check", "--verbose", "--profile=test", f"--target-dir={tempfile.mkdtemp(dir=self.folder)}"]
+        done = subprocess.run(command, cwd=self.folder, env=self.cargo_env(), capture_output=True, check=True)
+        return b"-C incremental=" in done.stderr
+
+    def test_cargo_follows_the_setting_and_other_settings_stay(self) -> None:
+        config = self.folder / "config.toml"
+        for before in "", "[net]\nretry = 7", "[profile.dev]\r\ndebug = 1\r\n[net]\r\nretry = 7\r\n":
+            config.write_text(before)
+            for state in "on", "on", "off":
+                self.assertEqual(self.turn(state), 0)
+                self.assertEqual(self.is_incremental(), state == "on")
+            self.assertTrue(config.read_bytes().startswith(before.encode()))
+
+    def test_a_setting_of_the_user_is_not_overwritten(self) -> None:
+        before = "[profile.dev]\nincremental = false\n"
+        (self.folder / "config.toml").write_text(before)
+        self.assertEqual(self.turn("on"), 1)
+        self.assertEqual((self.folder / "config.toml").read_text(), before)
 
 
 if __name__ == "__main__":
