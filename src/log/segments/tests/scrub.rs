@@ -11,9 +11,8 @@ fn scrub(log: &SegmentLog) -> Option<LogDamage> {
     log.damage()
 }
 
-fn filled(dir: &Path) -> SegmentLog {
-    let log =
-        SegmentLog::open(dir.join("log"), SegmentOptions { tick_every: Duration::from_millis(1), ..TINY }).unwrap();
+fn filled(dir: &Path, options: SegmentOptions) -> SegmentLog {
+    let log = SegmentLog::open(dir.join("log"), options).unwrap();
     log.put_meta("name", "value".into()).unwrap();
     put(&log, A, Record::Vote("vote".into())).unwrap();
     put(&log, B, append(0, ENTRIES)).unwrap();
@@ -44,7 +43,8 @@ fn a_flipped_bit_is_named_and_repaired_wherever_it_is() {
         (0..400).step_by(7).map(|at| (false, at)).chain((0..frame::HEAD_BYTES).step_by(7).map(|at| (true, at)))
     {
         let dir = tempfile::tempdir().unwrap();
-        let log = filled(dir.path());
+        // This log never rests. A resting log could compact the damaged segment before the scrub reads it.
+        let log = filled(dir.path(), TINY);
         let mut expected = contents(&log);
         assert!(scrub(&log).is_none());
         let segments = scan::segments(&dir.path().join("log")).unwrap();
@@ -74,7 +74,7 @@ fn a_flipped_bit_is_named_and_repaired_wherever_it_is() {
 #[test]
 fn segments_that_are_recycled_during_a_scrub_are_no_damage() {
     let dir = tempfile::tempdir().unwrap();
-    let log = filled(dir.path());
+    let log = filled(dir.path(), SegmentOptions { tick_every: Duration::from_millis(1), ..TINY });
     thread::scope(|scope| {
         let writer = scope.spawn(|| {
             for index in ENTRIES..500 {
