@@ -234,3 +234,14 @@ fn an_offset_at_a_time_ignores_later_insertions_and_deletions() {
         assert_eq!((rows.len(), &rows[0].0), (400, &Bytes::from(first)));
     }
 }
+
+#[test]
+fn an_offset_that_skips_a_whole_range_announces_no_more_rows() {
+    let mut log = Log::all();
+    log.single(put("a", "1"));
+    log.single(put("b", "1"));
+
+    let spec = ScanSpec { reverse: true, ..everything(span("a", None)) };
+    let (page, skipped) = log.store.scan_from(&spec, 2, None, |_| {}).unwrap();
+    assert_eq!((skipped, page.count, page.more), (2, 0, false));
+}
