@@ -48,9 +48,8 @@ pub fn availability(workloads: &[(String, Vec<Event>)]) -> CheckResult {
     let mut problems = Vec::new();
     let mut replies = 0;
     for (name, events) in workloads {
-        let answered = |event: &&Event| {
-            event.kind == Kind::Ok && event.phase == Phase::Main && (event.f != "read" || event.mode().mode.is_strong())
-        };
+        let answered =
+            |event: &&Event| event.kind == Kind::Ok && event.phase == Phase::Main && event.mode().mode.is_strong();
         let outage = |event: &&Event| event.process == Process::Nemesis && event.value["outage"] == true;
         let excused: Vec<u64> = events.iter().filter(outage).map(|event| event.time).collect();
         let times: Vec<u64> = events.iter().filter(answered).map(|event| event.time).collect();

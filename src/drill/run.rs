@@ -245,8 +245,11 @@ impl Run<'_> {
         workload_settings.clients = settings.clients;
         workload_settings.deadline = DEADLINE;
         workload_settings.page_rows = PAGE_ROWS;
-        // Nodes of older releases refuse such writes.
-        workload_settings.across = if settings.beside.is_none() && !cluster.nodes.is_empty() { ACROSS } else { 0.0 };
+        // Nodes of older releases refuse such writes, and ignore offsets.
+        if settings.beside.is_none() && !cluster.nodes.is_empty() {
+            workload_settings.across = ACROSS;
+            workload_settings.positions = true;
+        }
         workload_settings.backups = export::folder(settings, workload).join("backups").to_str().map(str::to_owned);
         let levels = settings.levels.iter().filter(|level| workload != Workload::Register || level.mode.is_strong());
         let levels: Vec<_> = levels.copied().collect();

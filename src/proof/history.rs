@@ -152,6 +152,19 @@ pub struct Served {
     pub degraded: Option<bool>,
 }
 
+/// The states of the replicas that have answered a scan or a query: the field `states` of its result. A replica has exactly
+/// the writes up to the version that its session token names.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct States {
+    /// Each replica had all writes of its partition up to this version.
+    pub oldest: u64,
+    /// No replica had a write with a higher version.
+    pub newest: u64,
+    /// A partition whose replica had not got the rows with which it begins.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub without_state: Option<u64>,
+}
+
 /// Why an operation failed.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Failure {

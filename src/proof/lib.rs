@@ -16,6 +16,7 @@
 //! | [`gateway`] | where a client sends its requests: the client library or one node |
 //! | [`recorder`], [`history`] | records a history; the file format `kvhist/1` |
 //! | [`check`] | the checkers. They only read histories, so they also judge those of other tools |
+//! | [`query`] | counts, offsets and groups, and the answers that they may give |
 //! | [`report`] | the results of a run as `report.html` and `results.json` |
 //!
 //! The simulation (`tests/sim`) and `meridian drill` both use these modules. Each has a nemesis of
@@ -25,6 +26,7 @@ pub mod check;
 pub mod gateway;
 pub mod history;
 mod operation;
+pub mod query;
 pub mod recorder;
 pub mod report;
 pub mod workload;

@@ -1,9 +1,13 @@
 //! Converts between the operations of a history and the messages of the API: an [`Op`] becomes a request, a reply
 //! becomes the fields of the event that ends the operation.
 
-use super::history::{Event, Kind, Mode, Process, ReadMode, Served};
+use super::{
+    history::{Event, Kind, Mode, Process, ReadMode, Served, States},
+    query::Query,
+};
 use bytes::Bytes;
-use meridian_base::key::NodeId;
+use meridian_base::key::{NodeId, PartitionId};
+use meridian_client::token::SessionToken;
 use meridian_proto::{
     op::{self, Answer},
     v1::{self, batch_item, batch_item_reply, condition::Must},
@@ -42,6 +46,7 @@ pub(crate) enum Op {
         n: i64,
     },
     Scan(Scan),
+    Query(Query, ReadMode),
     Batch(Vec<Swap>),
     Transaction(Transaction),
     /// Waits for changes of all rows. `token` is that of the last answer in the same session, or empty.
@@ -109,6 +114,7 @@ impl Op {
             Self::Delete { key } => ("delete", Some(key), Json::Null, None),
             Self::Incr { key, n } => ("incr", Some(key), json!(n), None),
             Self::Scan(scan) => ("scan", None, scan.value(), Some(scan.mode)),
+            Self::Query(query, mode) => ("query", None, json!(query), Some(*mode)),
             Self::Batch(swaps) => {
                 let reads = swaps.iter().map(|swap| json!(["r", swap.key, swap.old]));
                 let writes = swaps.iter().flat_map(Swap::writes);
@@ -124,7 +130,7 @@ impl Op {
     /// The consistency level of a read or scan. None for writes.
     pub(crate) const fn mode(&self) -> Option<ReadMode> {
         match self {
-            Self::Read { mode, .. } | Self::Scan(Scan { mode, .. }) => Some(*mode),
+            Self::Read { mode, .. } | Self::Scan(Scan { mode, .. }) | Self::Query(_, mode) => Some(*mode),
             Self::Watch { .. } => Some(ReadMode { mode: Mode::Linearizable, bound_ms: None }),
             _ => None,
         }
@@ -146,6 +152,7 @@ impl Op {
                 op::Op::Get(v1::GetRequest { keyspace, key: key.into(), options })
             }
             Self::Scan(scan) => op::Op::Scan(scan.request(keyspace, token, page_token)),
+            Self::Query(query, mode) => query.request(&keyspace, read_options(mode, token)),
             Self::Write { key, value } => {
                 let (key, value) = (key.into(), value.into());
                 op::Op::Put(v1::PutRequest { keyspace, key, value, session, ..Default::default() })
@@ -288,6 +295,24 @@ pub(crate) fn served_all(parts: impl IntoIterator<Item = Served>) -> Option<Serv
         degraded: first.degraded.or(next.degraded),
         ..first
     })
+}
+
+/// Sums up the states of the replicas that have answered one scan or query. `None` if a reply does not name its state.
+pub(crate) fn states_of(reads: &[v1::ReadInfo]) -> Option<States> {
+    let mut states = States { oldest: u64::MAX, newest: 0, without_state: None };
+    for read in reads {
+        let token = SessionToken::decode(read.session_token.clone()).ok()?;
+        let version = token.seen(PartitionId(read.partition))?.version;
+        states.newest = states.newest.max(version);
+        // An open transaction can still commit below that version.
+        states.oldest = states.oldest.min(if read.has_locks { 0 } else { version });
+
+        // Only the first members of a new keyspace begin without rows.
+        if read.applied_index == 0 && read.epoch.is_some_and(|epoch| epoch.members > 0) {
+            states.without_state = Some(read.partition);
+        }
+    }
+    (!reads.is_empty()).then_some(states)
 }
 
 fn served_write(reply: &v1::WriteReply) -> Option<Served> {

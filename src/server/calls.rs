@@ -12,6 +12,7 @@ use super::{
     access::{Origin, needs},
     internode,
     port::{
+        call_tasks::CallTasks,
         guests,
         kv_methods::{self, Method},
         listen::{Caller, Connection, Opened},
@@ -27,7 +28,7 @@ use super::{
 };
 use futures_util::{StreamExt as _, stream};
 use hyper::{Request, Response, body::Incoming, server::conn::http2, service::service_fn};
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::rt::{TokioIo, TokioTimer};
 use meridian_env::{self as env, net};
 use meridian_proto::stream::CLUSTER_HEADER;
 use meridian_proto::{HTTP2_FRAME_BYTES, status_of};
@@ -73,7 +74,7 @@ pub(crate) async fn serve(
     kv: KvService,
     routes: Routes,
 ) {
-    let mut http = http2::Builder::new(TokioExecutor::new());
+    let mut http = http2::Builder::new(CallTasks);
     http.timer(TokioTimer::new())
         .keep_alive_interval(KEEPALIVE_EVERY)
         .max_frame_size(HTTP2_FRAME_BYTES)
@@ -97,7 +98,7 @@ pub(crate) async fn serve(
 /// Serves one connection until the client leaves. If the node stops first, until the last answer is sent.
 async fn serve_connection(
     connection: Connection<net::Stream>,
-    http: http2::Builder<TokioExecutor>,
+    http: http2::Builder<CallTasks>,
     services: Arc<Services>,
 ) {
     let kv = &services.kv;

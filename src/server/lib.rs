@@ -20,6 +20,7 @@
 //! | etcd's API | `etcd_port`, `passwords` |
 //! | the web console | `console` |
 //! | a whole cluster in one process | [`dev`] |
+//! | the port of a node in the simulation | [`simulated`] |
 //!
 //! Invariants:
 //! * nothing is written to a data directory whose parts do not belong together;
@@ -52,6 +53,7 @@ mod quotas;
 #[path = "../../tests/released/recorded.rs"]
 mod recorded;
 mod rows;
+pub mod simulated;
 pub mod stopped;
 mod topology;
 
@@ -68,7 +70,6 @@ pub use meridian_service::etcd::{Etcd, WatchOptions, elections as etcd_elections
 pub use meridian_service::responder::Responder;
 pub use process::memory::dedicate_process;
 
-use arc_swap::ArcSwapOption;
 use futures_util::future::BoxFuture;
 use meridian_base::error::Error;
 use meridian_client::query::MESSAGE_BYTES_MAX;
@@ -86,15 +87,8 @@ use meridian_telemetry as telemetry;
 use meridian_transport::starts::{KnownStarts, Start};
 use port::listen::KillSwitch;
 use process::Process;
-use process::forming_state::FormingState;
-use process::lifecycle::{Lifecycle, Stage};
-use std::{
-    io,
-    net::SocketAddr,
-    path::Path,
-    sync::{Arc, atomic::AtomicBool},
-    time::Duration,
-};
+use process::lifecycle::Stage;
+use std::{io, net::SocketAddr, path::Path, sync::Arc, time::Duration};
 use tokio::{
     sync::watch,
     time::{sleep, timeout},
@@ -400,42 +394,18 @@ async fn start_process(
     let (http_socket, http) = reserve("http", config.http)?;
     let http_listener = listen_on("http", http_socket, http)?;
     let etcd = reserve_for_etcd(&mut config)?;
-    let advertised = config.advertised_at(address);
-    let (failed, failures) = watch::channel(None);
     let scope = Scope::random();
     let process = Arc::new(Process {
-        advertised,
-        security,
-        limits: Arc::new(config.limits.clone()),
-        deadline_default: Duration::from_millis(config.deadline_default_ms.into()),
         budgets: config.budgets.for_machine(process::memory::machine_bytes(Path::new("/"))),
-        scope: Arc::clone(&scope),
         names: Arc::new(process::names::Names::open(data.as_ref())),
-        releases: Arc::default(),
         data,
         control,
-        recovery_asked: watch::Sender::default(),
         recovery: recovery.into(),
-        running: ArcSwapOption::empty(),
-        forming: FormingState::new(&identity.uuid),
-        waiting: process::waiting::Waiting::default(),
-        // A founder may still be forming the cluster. It becomes a member when it runs (`Process::run`).
-        is_member: AtomicBool::new(identity.cluster_id.is_some() && !identity.founder),
-        lifecycle: Lifecycle::default(),
-        scan: process::progress::Scan::default(),
         start,
         starts,
-        changes: Arc::default(),
-        audit: process::audit::Audit::default(),
-        switches: std::sync::OnceLock::new(),
-        newcomers: port::newcomers::Newcomers::default(),
-        client_certificates: process::client_certificates::ClientCertificates::default(),
-        published_at: tokio::sync::Mutex::default(),
-        passwords: passwords::Passwords::default(),
-        identity: tokio::sync::Mutex::new(identity),
-        failed,
-        config,
+        ..Process::new(config, address, identity, security, Arc::clone(&scope))
     });
+    let failures = process.failed.subscribe();
     let switch = KillSwitch::default();
     // Health checks are answered while the log is read, because that can take long.
     scope.enter(|| {

@@ -298,6 +298,11 @@ impl MemoryNetwork {
         self.0.faults.write().shapes.insert((from, to), shape);
     }
 
+    /// Undoes [`Self::shape`].
+    pub fn unshape(&self, from: NodeId, to: NodeId) {
+        self.0.faults.write().shapes.remove(&(from, to));
+    }
+
     /// Sets the shape of every link that has none of its own.
     pub fn shape_all(&self, shape: Shape) {
         self.0.faults.write().default_shape = shape;

@@ -35,7 +35,13 @@ pub(crate) fn keep(name: &str, plan: &Plan, outcome: &Outcome) -> io::Result<Pat
         outcome.results.iter().map(|result| (result.work.workload.name(), &result.verdicts)).collect();
     let results = serde_json::json!({"failures": outcome.failures, "verdicts": verdicts, "counts": outcome.counts});
     fs::write(dir.join("results.json"), serde_json::to_string_pretty(&results)?)?;
-    fs::write(dir.join("trace.log"), run(plan, true).trace.join("\n"))?;
+
+    let again = run(plan, true);
+    fs::write(dir.join("trace.log"), again.trace.join("\n"))?;
+    let has_same_histories = again.results.iter().zip(&outcome.results).all(|(one, other)| one.events == other.events);
+    if again.failures != outcome.failures || !has_same_histories {
+        println!("{name} does not repeat exactly: the stored histories are those of the failure, and the trace is not");
+    }
     Ok(dir)
 }
 

@@ -67,6 +67,9 @@ pub(crate) enum Sim {
         /// First seed
         #[arg(long, default_value_t = 1)]
         from: u64,
+        /// Store the plans that fail as they are
+        #[arg(long)]
+        no_shrink: bool,
     },
     /// Make a failing plan smaller; it still fails in the same way
     Shrink(Which),
@@ -161,7 +164,7 @@ impl Sim {
                 }
                 ExitCode::SUCCESS
             }
-            Self::Soak { hours, seeds, jobs, from } => soak(hours, seeds, jobs, from),
+            Self::Soak { hours, seeds, jobs, from, no_shrink } => soak(hours, seeds, jobs, from, !no_shrink),
         }
     }
 }
@@ -227,7 +230,7 @@ fn run_stores(seed: u64) -> bool {
     faults.is_empty()
 }
 
-fn soak(hours: Option<f64>, count: Option<u64>, jobs: usize, from: u64) -> ExitCode {
+fn soak(hours: Option<f64>, count: Option<u64>, jobs: usize, from: u64, shrinks: bool) -> ExitCode {
     let until = hours.map(|hours| Instant::now() + Duration::from_secs_f64(hours * 3_600.0));
     let usual = if until.is_some() { u64::MAX } else { GATED_SEEDS };
     let count = count.unwrap_or(usual);
@@ -235,7 +238,7 @@ fn soak(hours: Option<f64>, count: Option<u64>, jobs: usize, from: u64) -> ExitC
     let all = Mutex::new(Coverage::default());
     std::thread::scope(|scope| {
         for _ in 0..jobs.max(1) {
-            scope.spawn(|| soak_seeds(&seeds, &all));
+            scope.spawn(|| soak_seeds(&seeds, &all, shrinks));
         }
     });
     let all = all.into_inner().unwrap();
@@ -250,7 +253,7 @@ fn soak(hours: Option<f64>, count: Option<u64>, jobs: usize, from: u64) -> ExitC
 }
 
 /// One thread of a soak. The first plan that fails in a new way is made smaller at once.
-fn soak_seeds(seeds: &Seeds, all: &Mutex<Coverage>) {
+fn soak_seeds(seeds: &Seeds, all: &Mutex<Coverage>, shrinks: bool) {
     static KNOWN: Mutex<Vec<std::collections::BTreeSet<String>>> = Mutex::new(Vec::new());
     while let Some(seed) = seeds.take() {
         if seed.is_multiple_of(STORES_EVERY) && !run_stores(seed) {
@@ -277,7 +280,10 @@ fn soak_seeds(seeds: &Seeds, all: &Mutex<Coverage>) {
             known.push(signature);
             new
         };
-        if new && let Some(small) = shrink(&plan, Budget::QUICK.ending_by(seeds.until)) {
+        if new
+            && shrinks
+            && let Some(small) = shrink(&plan, Budget::QUICK.ending_by(seeds.until))
+        {
             println!("{}", keep_small(&seed.to_string(), &small));
         }
     }

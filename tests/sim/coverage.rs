@@ -64,6 +64,9 @@ impl Coverage {
             "killed-while-starting",
             "fault/all-slow",
             "fault/swap-addresses",
+            "fault/slow-links",
+            "fault/withhold",
+            "first-node/judged",
             "lasting/rested",
             "slow/bytes-compared",
             "slow/leaders-compared",
@@ -110,7 +113,8 @@ impl Coverage {
         for mode in ["linearizable", "lease", "bounded", "session", "eventual"] {
             want(&format!("op/read/{mode}/ok"), self.seeds);
         }
-        for mode in ["linearizable", "bounded", "eventual"] {
+        for mode in ["linearizable", "bounded", "session", "eventual"] {
+            want(&format!("op/query/{mode}/ok"), self.seeds);
             want(&format!("op/scan/{mode}/ok"), self.seeds);
         }
         let unknown = self.count("unknown") as f64 / self.count("ended").max(1) as f64;

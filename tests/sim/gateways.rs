@@ -1,25 +1,30 @@
 //! How simulated clients reach the cluster: through one node, or with the router of the client library.
+//!
+//! In a world with servers, these are a real pipeline and the real Rust client. Their connections are pipes in memory, which no
+//! fault between nodes breaks. In other worlds, requests go straight to the nodes' responders, which takes less time.
 
-use crate::world::World;
+use crate::world::{PATIENCE, World};
 use futures_util::future::BoxFuture;
 use meridian_base::{
     error::{Error, Hint, Outcome, Reason},
     key::{NodeId, PartitionId},
 };
 use meridian_client::{
-    Caller, Question, Router, Routing,
+    Caller, Client, Question, Router, Routing,
+    channel::Connector,
     consistency::ReadLevel,
     router::{Awaited, Outgoing},
 };
 use meridian_env::spawn;
-use meridian_proof::gateway::{Gateway, LeaseAnswer};
+use meridian_proof::gateway::{Gateway, LeaseAnswer, Library, SingleNode};
 use meridian_proto::{
     batch::Replies,
     op::{self, Answer},
     plain, v1,
 };
 use meridian_service::{executor::Terms, is_short_read, responder::Responder};
-use std::{sync::Arc, time::Duration};
+use parking_lot::Mutex;
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep, timeout_at};
 
 /// Longest delay of a message between a client and a node.
@@ -90,6 +95,17 @@ fn result_of(reply: op::Reply) -> Result<Answer, Error> {
     }
 }
 
+/// One real pipeline to each address, which all clients share.
+#[derive(Default)]
+pub(crate) struct Pipelines(Mutex<BTreeMap<String, Arc<SingleNode>>>);
+
+impl Pipelines {
+    fn to(&self, address: &str) -> Arc<SingleNode> {
+        let open = || Arc::new(SingleNode::new(address, &Connector::default(), address).unwrap());
+        Arc::clone(self.0.lock().entry(address.to_owned()).or_insert_with(open))
+    }
+}
+
 /// Sends all requests to one node.
 pub(crate) struct NodeGateway {
     world: World,
@@ -102,6 +118,11 @@ impl Gateway for NodeGateway {
     }
 
     fn execute(&self, mut request: op::Request, deadline: Instant) -> BoxFuture<'_, Result<Answer, Error>> {
+        if self.world.settings().servers {
+            let pipeline = self.world.pipelines().to(&self.world.addresses().of(self.n));
+            return Box::pin(async move { pipeline.execute(request, deadline).await });
+        }
+
         request.deadline_ms = (deadline.saturating_duration_since(Instant::now()).as_millis() as u32).max(1);
         Box::pin(async move { result_of(execute(&self.world, self.n, request, deadline).await?) })
     }
@@ -226,6 +247,12 @@ pub(crate) async fn router(world: &World) -> Router<Links> {
     Router::new(links(world).await)
 }
 
+/// A real client with the addresses of these nodes. It takes its map from the first one that answers.
+pub(crate) async fn connect(world: &World, nodes: &[u64]) -> Client {
+    let addresses = nodes.iter().map(|n| world.addresses().of(*n));
+    Client::builder(addresses).connect_deadline(PATIENCE).connect().await.unwrap()
+}
+
 /// One gateway for each of these nodes, and some routers.
 pub(crate) async fn gateways(world: &World, nodes: &[u64], routers: u32) -> Vec<Arc<dyn Gateway>> {
     let mut gateways: Vec<Arc<dyn Gateway>> = Vec::new();
@@ -233,7 +260,13 @@ pub(crate) async fn gateways(world: &World, nodes: &[u64], routers: u32) -> Vec<
         gateways.push(Arc::new(NodeGateway { world: world.clone(), n: *n }));
     }
     for _ in 0..routers {
-        gateways.push(Arc::new(RouterGateway(router(world).await)));
+        if world.settings().servers {
+            let mut first_nodes = nodes.to_vec();
+            first_nodes.rotate_left(world.draw(nodes.len() as u64) as usize);
+            gateways.push(Arc::new(Library(connect(world, &first_nodes).await)));
+        } else {
+            gateways.push(Arc::new(RouterGateway(router(world).await)));
+        }
     }
     gateways
 }

@@ -1,8 +1,8 @@
 //! Simulations of whole clusters in one thread.
 //!
-//! Network, disks, clocks, random numbers and tasks are simulated. The nodes run the code of production, but none of
-//! `src/server`. Time is virtual, so a run does not wait for anything. The result depends only on the seed: the same seed
-//! gives the same run.
+//! Network, disks, clocks, random numbers and tasks are simulated. The nodes run the code of production. In half of the
+//! random plans, that includes the server's gRPC port and the Rust client. Time is virtual, so a run does not wait for
+//! anything. The result depends only on the seed: the same seed gives the same run.
 //!
 //! | file | what it has |
 //! |---|---|

@@ -11,6 +11,7 @@ use crate::{
     backups::BackupPlan,
     faults::{
         Fault, Target, Way,
+        first_node::FirstNodeLost,
         lasting::Lasting,
         slow::{self, Spell},
         timings::Timing,
@@ -50,6 +51,9 @@ pub(crate) struct Plan {
     /// Whether the nodes behave as those of a large cluster: they ping only their partners, and save maps late.
     #[serde(default)]
     pub(crate) counts_as_large: bool,
+    /// Whether clients reach the nodes through the real server, with the connections of the real Rust client.
+    #[serde(default)]
+    pub(crate) servers: bool,
     pub(crate) replicas: u32,
     pub(crate) raft: Raft,
     /// If there are any, they replace the times of `raft` on node 1, 2, and so on. A restart takes the next one.
@@ -85,6 +89,9 @@ pub(crate) struct Plan {
     /// Slow links and disks at the end of the run.
     #[serde(default)]
     pub(crate) spell: Option<Spell>,
+    /// With servers: clients lose their first node at the end of the run.
+    #[serde(default)]
+    pub(crate) first_node: Option<FirstNodeLost>,
 }
 
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
@@ -185,6 +192,7 @@ impl Work {
             drop_replies: self.drop_replies,
             across: self.across,
             separate: self.separate,
+            positions: true,
             ..Settings::new(self.workload, self.keyspace(), self.seed)
         }
     }
@@ -248,6 +256,7 @@ impl Plan {
         faults.extend(crate::scenarios::disconnects::resets(seed, &workloads, chaos_ms));
         faults.extend(crate::faults::parts::faults(seed, nodes, chaos_ms));
         faults.extend(crate::scenarios::starts::faults(seed, nodes, chaos_ms));
+        faults.extend(crate::faults::absences::faults(seed, nodes, &workloads));
         faults.sort_by_key(|planned| planned.at_ms);
         let room = Room::of(seed, nodes, chaos_ms);
         let mut clocks = clocks(&mut stream(seed, "clocks"), nodes);
@@ -264,6 +273,7 @@ impl Plan {
             seed,
             nodes,
             counts_as_large,
+            servers: stream(seed, "servers").random_bool(0.5),
             replicas,
             raft: Raft {
                 sleep_after_ms: sleep_after_ms(&mut stream(seed, "sleep")),
@@ -286,9 +296,10 @@ impl Plan {
             features: Features::of(seed, upgrade_at_ms.is_none()),
             lasting: None,
             spell: None,
+            first_node: None,
         };
         let plan = Self { lasting: Lasting::of(&plan), spell: Spell::of(&plan), ..plan };
-        Self { timings: Timing::of(&plan), ..plan }
+        Self { timings: Timing::of(&plan), first_node: FirstNodeLost::of(&plan), ..plan }
     }
 
     /// Whether the cluster replaces replicas of silent nodes within the run.

@@ -627,6 +627,8 @@ pub(crate) fn plan(bug: Bug, seed: u64) -> Plan {
         faults: planned,
         lasting: None,
         spell: None,
+        servers: false,
+        first_node: None,
         features: Features::default(),
         ..usual
     };

@@ -7,6 +7,7 @@
 //! 5. All nodes lose power and restart, and step 4 is repeated.
 //! 6. In some plans, leaders must come to rest under [faults that last](crate::faults::lasting).
 //! 7. In some plans, the cluster must then work with [slow](crate::faults::slow) links and disks.
+//! 8. In others, clients must get answers without their [first node](crate::faults::first_node).
 //!
 //! Then checkers examine the answers that all clients got.
 
@@ -148,6 +149,7 @@ fn settings(plan: &Plan, keep_trace: bool) -> Settings {
         },
         verify: VerifySettings { every_ms: features::damage::VERIFY_EVERY_MS, ..VerifySettings::default() },
         zones: features::leader_zones::zone_count(plan),
+        servers: plan.servers,
         keep_trace,
     }
 }
@@ -220,6 +222,7 @@ impl Course {
             OptionFuture::from(plan.lasting.map(|lasting| lasting.run(world, &self.failures))).await;
             OptionFuture::from(plan.spell.map(|spell| spell.run(world, &self.failures))).await;
             ended::forget_nodes(world, &self.failures).await;
+            OptionFuture::from(plan.first_node.map(|lost| lost.run(world, WORKS_WITHIN, &self.failures))).await;
         }
         watching.abort();
     }

@@ -134,6 +134,8 @@ impl Shrinker {
     fn simplify(&mut self) {
         self.attempt(|plan| plan.lasting = None);
         self.attempt(|plan| plan.spell = None);
+        self.attempt(|plan| plan.first_node = None);
+        self.attempt(|plan| plan.servers = plan.first_node.is_some());
         for remove in Features::REMOVALS {
             self.attempt(|plan| remove(&mut plan.features));
         }

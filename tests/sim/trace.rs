@@ -75,6 +75,7 @@ pub(crate) struct Tap {
     pub(crate) from: NodeId,
     pub(crate) book: Arc<crate::faults::addresses::Book>,
     pub(crate) port: Arc<dyn Transport>,
+    pub(crate) withheld: Arc<crate::faults::absences::Withheld>,
     pub(crate) trace: Arc<Trace>,
     pub(crate) traffic: Arc<Mutex<Traffic>>,
 }
@@ -88,21 +89,29 @@ impl Transport for Tap {
         if !self.book.finds(to) {
             return Err(SendError::NotConnected);
         }
+        if self.withheld.loses(to, &frame) {
+            return Ok(());
+        }
         if self.trace.lines.is_some() {
             let (from, body) = (self.from, fnv(FNV_OFFSET, &frame.body));
             let (kind, call, reply, len) = (frame.kind, frame.call, frame.reply, frame.body.len());
             self.trace.note(format_args!("{from}->{to} {kind:?} call {call} reply {reply} {len} {body:016x}"));
         }
+
+        // A frame for a node that refuses connections never leaves, and is no traffic.
+        let kind = frame.kind;
+        let bytes = frame.body.len() as u64;
+        self.port.send(to, lane, frame)?;
+
         let mut traffic = self.traffic.lock().unwrap();
-        (traffic.frames, traffic.bytes) = (traffic.frames + 1, traffic.bytes + frame.body.len() as u64);
-        if frame.kind == Kind::RaftAppend {
-            traffic.appended_bytes += frame.body.len() as u64;
+        traffic.frames += 1;
+        traffic.bytes += bytes;
+        match kind {
+            Kind::RaftAppend => traffic.appended_bytes += bytes,
+            Kind::RaftSnapshot => traffic.snapshot_bytes += bytes,
+            _ => {}
         }
-        if frame.kind == Kind::RaftSnapshot {
-            traffic.snapshot_bytes += frame.body.len() as u64;
-        }
-        drop(traffic);
-        self.port.send(to, lane, frame)
+        Ok(())
     }
 
     fn on_connection_lost(&self, lost: ConnectionLost) {

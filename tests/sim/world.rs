@@ -6,10 +6,13 @@
 use crate::{
     faults::{
         Way,
+        absences::Withheld,
         addresses::{self, Addresses, Book, Learning},
+        clock::{FakeClock, WALL_BEGAN_MS},
         parts::Files,
         timings::{self, Timing},
     },
+    gateways::Pipelines,
     plan::{NodeClock, Sizing, stream, usual_down_after_ms},
     trace::{Tap, Trace, Traffic},
 };
@@ -17,7 +20,7 @@ use meridian_base::{
     feature::Level,
     key::{DRIVER, KeyKind, KeyspaceId, Layout, NodeId, PartitionId, Span},
 };
-use meridian_env::{Clock, Scope, spawn};
+use meridian_env::{Clock, Scope, VirtualTime, spawn};
 use meridian_log::{
     LogEngine as _, NodeMeta as _,
     memory::{Lose, MemoryLog, SyncTime},
@@ -41,10 +44,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     future::Future,
     io,
-    sync::{
-        Arc, Mutex, Once,
-        atomic::{AtomicI64, Ordering},
-    },
+    sync::{Arc, Mutex, Once},
     time::Duration,
 };
 use tokio::{
@@ -54,59 +54,9 @@ use tokio::{
 
 /// Everything that must happen has to happen within this virtual time.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
-/// Wall time at the start of each run.
-const WALL_BEGAN_MS: u64 = 1_700_000_000_000;
 /// Deadline of a request to join.
 const JOIN_DEADLINE: Duration = Duration::from_secs(5);
 const CLUSTER: &str = "sim";
-
-/// The clocks of a simulated machine. They follow the virtual time, with a rate that can be wrong. The wall clock can
-/// also be set.
-pub(crate) struct FakeClock {
-    wall_off_ms: AtomicI64,
-    rate: Mutex<Rate>,
-}
-
-/// At `since`, the clock showed `at`. Since then, it has advanced by 1 + `ppm`/1,000,000 seconds per second.
-struct Rate {
-    since: Instant,
-    at: Duration,
-    ppm: i64,
-}
-
-impl FakeClock {
-    fn new(began: Instant, clock: NodeClock) -> Self {
-        let rate = Rate { since: began, at: Duration::ZERO, ppm: clock.rate_ppm };
-        Self { wall_off_ms: clock.wall_off_ms.into(), rate: Mutex::new(rate) }
-    }
-
-    /// Sets the difference between the wall clock and the correct time.
-    pub(crate) fn set_wall_off(&self, ms: i64) {
-        self.wall_off_ms.store(ms, Ordering::Relaxed);
-    }
-
-    /// Makes the clocks run faster, or slower, by this many millionths.
-    pub(crate) fn set_rate(&self, ppm: i64) {
-        let at = self.elapsed();
-        *self.rate.lock().unwrap() = Rate { since: Instant::now(), at, ppm };
-    }
-}
-
-impl Clock for FakeClock {
-    fn wall_ms(&self) -> u64 {
-        let right = WALL_BEGAN_MS + self.elapsed().as_millis() as u64;
-        right.saturating_add_signed(self.wall_off_ms.load(Ordering::Relaxed))
-    }
-
-    fn elapsed(&self) -> Duration {
-        let rate = self.rate.lock().unwrap();
-        rate.at + rate.since.elapsed().mul_f64(1.0 + rate.ppm as f64 / 1e6)
-    }
-
-    fn cpu(&self) -> Duration {
-        Duration::ZERO
-    }
-}
 
 /// Settings of a world.
 #[derive(Clone)]
@@ -129,6 +79,8 @@ pub(crate) struct Settings {
     pub(crate) verify: VerifySettings,
     /// Node n is in the zone n % `zones`. 0: nodes have no zones.
     pub(crate) zones: u64,
+    /// Whether each node runs the real server, through which clients reach it.
+    pub(crate) servers: bool,
     pub(crate) keep_trace: bool,
 }
 
@@ -149,7 +101,20 @@ impl Default for Settings {
             scale: Scale::default(),
             verify: VerifySettings::default(),
             zones: 0,
+            servers: false,
             keep_trace: false,
+        }
+    }
+}
+
+impl Settings {
+    fn planner(&self) -> PlannerSettings {
+        let merge_after_ms =
+            self.sizing.map_or_else(|| NodeConfig::default().merge_after_ms, |sizing| sizing.merge_after_ms);
+        PlannerSettings {
+            down_after: self.down_after,
+            split_bytes: self.sizing.map(|sizing| sizing.split_bytes),
+            merge_after: Duration::from_millis(merge_after_ms),
         }
     }
 }
@@ -227,6 +192,8 @@ pub(crate) struct World(Arc<Inner>);
 struct Inner {
     network: MemoryNetwork,
     addresses: Arc<Addresses>,
+    withheld: Arc<Withheld>,
+    pipelines: Pipelines,
     trace: Arc<Trace>,
     machines: Mutex<BTreeMap<u64, Machine>>,
     /// How often things have happened, by name.
@@ -285,6 +252,7 @@ pub(crate) fn simulate_noting_panics<T>(
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
     PANICS.take();
     let outcome = runtime.block_on(async {
+        let _ports = settings.servers.then(VirtualTime::begin);
         let network = MemoryNetwork::new(seed);
         network.shape_all(settings.links);
         let world = World(Arc::new(Inner {
@@ -292,6 +260,8 @@ pub(crate) fn simulate_noting_panics<T>(
             trace: Trace::new(settings.keep_trace),
             machines: Mutex::default(),
             addresses: Arc::default(),
+            withheld: Arc::default(),
+            pipelines: Pipelines::default(),
             counts: Mutex::default(),
             owned: Mutex::default(),
             rng: Mutex::new(stream(seed, "world")),
@@ -367,6 +337,14 @@ impl World {
 
     pub(crate) fn addresses(&self) -> &Addresses {
         &self.0.addresses
+    }
+
+    pub(crate) fn withheld(&self) -> &Withheld {
+        &self.0.withheld
+    }
+
+    pub(crate) fn pipelines(&self) -> &Pipelines {
+        &self.0.pipelines
     }
 
     pub(crate) fn process(&self, n: u64, previous: Option<NodeId>) -> RegisterNode {
@@ -465,6 +443,7 @@ impl World {
                 from: id,
                 book: Arc::clone(&book),
                 port,
+                withheld: Arc::clone(&self.0.withheld),
                 trace: Arc::clone(&self.0.trace),
                 traffic: Arc::clone(&machine.traffic),
             };
@@ -475,9 +454,6 @@ impl World {
             let engine = Arc::clone(&machine.files.log) as _;
             let config = timings::config(settings, n, machine.lives - 1);
             let raft = RaftHub::new(Arc::clone(&endpoint), engine, snapshots, Arc::clone(&clock), config).unwrap();
-            let split_bytes = settings.sizing.map(|sizing| sizing.split_bytes);
-            let merge_after_ms =
-                settings.sizing.map_or_else(|| NodeConfig::default().merge_after_ms, |sizing| sizing.merge_after_ms);
             let node = Node::start(Parts {
                 clock,
                 endpoint: Arc::clone(&endpoint),
@@ -488,11 +464,7 @@ impl World {
                 start: meridian_node::Start { cores: cores(n), scanned_bytes: 0 },
                 scale: settings.scale,
                 budgets: Budgets::default(),
-                planner: PlannerSettings {
-                    down_after: settings.down_after,
-                    split_bytes,
-                    merge_after: Duration::from_millis(merge_after_ms),
-                },
+                planner: settings.planner(),
                 disk: None,
                 verify: settings.verify,
             });
@@ -500,6 +472,10 @@ impl World {
             self.0.network.attach(id, Arc::new(Learning(endpoint, book)));
             Life { scope: Arc::clone(&scope), node, responder, syncing }
         });
+        if settings.servers {
+            let address = self.addresses().of(n).parse().unwrap();
+            meridian_server::simulated::serve(&scope, life.responder.clone(), CLUSTER, address).unwrap();
+        }
         machine.life = Some(life.clone());
         addresses::announce(self, &life);
         spawn(end_with_the_disk(self.clone(), n, machine.lives));

@@ -29,6 +29,7 @@ pub fn check(history: &History<'_>) -> CheckResult {
         check_read(&index, op, &mut findings);
     }
     check_sessions(history, &index, &mut findings);
+    super::answers::check(history, &mut findings);
     findings.result("levels", &["reads"])
 }
 

@@ -6,7 +6,7 @@
 //! | [`linear`] | the operations on each key are linearizable | a search, see there |
 //! | [`levels`] | each read is as fresh as its level and its reply say; sessions and versions do not go back | n log n |
 //! | [`counter`] | each increment was applied exactly once | n log n |
-//! | [`rows`] | scans return the right rows in the right order | rows returned · log n |
+//! | [`rows`] | scans return the right rows in the right order; scans and queries show states that their partitions had | rows returned · log n |
 //! | [`bank`] | atomic batches are visible completely or not at all | n, and a search |
 //! | [`cycles`] | transactions are strictly serializable | elements read |
 //! | [`leases`] | a row that is tied to a lease ends with it, and not before | n · renewals |
@@ -24,6 +24,7 @@
 //! * a checker that gave up, or that had nothing to check, returns [`Valid::Unknown`]. That is not a pass;
 //! * a violation lists the events that prove it, and few others.
 
+mod answers;
 pub mod bank;
 pub mod counter;
 pub mod cycles;
@@ -37,6 +38,7 @@ pub mod past;
 pub mod replicas;
 pub mod rows;
 mod search;
+mod states;
 #[cfg(test)]
 mod tests;
 pub mod watch;
@@ -168,7 +170,7 @@ pub fn infer_workload(events: &[Event]) -> Option<&'static str> {
         Some("bank")
     } else if has("watch") {
         Some("watch")
-    } else if has("scan") {
+    } else if has("scan") || has("query") {
         Some("rows")
     } else if has("incr") {
         Some("counter")

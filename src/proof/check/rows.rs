@@ -127,7 +127,9 @@ pub fn check(history: &History<'_>) -> CheckResult {
     for op in history.ops.iter().filter(|op| op.f() == "read") {
         check_read(&index, op, &mut findings);
     }
-    findings.result("rows", &["scans"])
+    super::states::check(history, &scans, &index, &mut findings);
+    super::answers::check(history, &mut findings);
+    findings.result("rows", &["scans", "queries"])
 }
 
 /// Checks the order, duplicates, the range and the limit.

@@ -50,7 +50,7 @@ impl Class {
     fn of(invoke: &Event) -> Self {
         match invoke.f.as_str() {
             "read" => Self::Reads(invoke.mode().mode),
-            "scan" => Self::Scans(invoke.mode().mode),
+            "scan" | "query" => Self::Scans(invoke.mode().mode),
             _ => Self::Writes,
         }
     }

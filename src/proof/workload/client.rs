@@ -14,7 +14,7 @@ use super::{Settings, Workload};
 use crate::{
     gateway::Gateway,
     history::{Event, Failure, Kind, Mode, Process, ReadMode},
-    operation::{Op, Scan, WriteResult, served, served_all, watched},
+    operation::{Op, Scan, WriteResult, served, served_all, states_of, watched},
     recorder::Recorder,
 };
 use bytes::Bytes;
@@ -56,6 +56,7 @@ pub(crate) struct Client {
     keeps_write_session: bool,
     write_session: Option<WriteSession>,
     read_session: Option<ReadSession>,
+    short_sessions: short_sessions::ShortSessions,
 }
 
 /// Identifies the writes of a client, so that nodes apply a repeated write once.
@@ -101,6 +102,7 @@ impl Client {
             keeps_write_session: number.is_multiple_of(2),
             write_session: None,
             read_session,
+            short_sessions: short_sessions::ShortSessions::default(),
             settings,
             gateways,
             recorder,
@@ -161,6 +163,7 @@ impl Client {
         match op {
             Op::Read { .. } => self.read(op, gateway, deadline, &mut event).await,
             Op::Scan(scan) => self.scan(op, scan, gateway, deadline, &mut event).await,
+            Op::Query(..) => self.query(op, gateway, deadline, &mut event).await,
             Op::Transaction(transaction) => self.transact(transaction, gateway, deadline, &mut event).await,
             Op::Watch { .. } => self.watch(op, gateway, deadline, &mut event).await,
             _ => self.write(op, write_session.map(|(_, session)| session), gateway, deadline, &mut event).await,
@@ -370,6 +373,7 @@ impl Client {
     /// pages it has, or as `fail` if it has none.
     async fn scan(&mut self, op: &Op, scan: &Scan, mut gateway: usize, deadline: Instant, event: &mut Event) {
         let (mut rows, mut pages, mut token) = (Vec::new(), Vec::new(), Bytes::new());
+        let mut reads = Vec::new();
         let mut attempts = 0;
         let more = loop {
             let request = op.request(&self.settings.keyspace, None, self.token(), token.clone());
@@ -379,6 +383,7 @@ impl Client {
                     event.srv = served_all(event.srv.take().into_iter().chain(srv.clone()));
                     pages.push(json!({"n": page.rows.len(), "srv": srv}));
                     rows.extend(page.rows);
+                    reads.extend_from_slice(&page.reads);
                     if event.session.is_some() {
                         page.reads.into_iter().for_each(|read| self.add_token(read.session_token));
                     }
@@ -408,7 +413,7 @@ impl Client {
         };
         let kvs = rows.iter().map(|row| json!([text(&row.key), self.value_of(&row.value)])).collect::<Json>();
         event.kind = Kind::Ok;
-        event.value = json!({"kvs": kvs, "more": more, "pages": pages});
+        event.value = json!({"kvs": kvs, "more": more, "pages": pages, "states": states_of(&reads)});
     }
 
     fn token(&self) -> Bytes {
@@ -461,6 +466,8 @@ fn text(bytes: &[u8]) -> String {
 }
 
 mod across;
+mod query;
+mod short_sessions;
 mod transaction;
 
 #[cfg(test)]

@@ -77,7 +77,7 @@ pub enum Workload {
     Levels,
     /// Increments. Many replies are dropped, so that increments are repeated.
     Counter,
-    /// Inserts and deletes of rows in a whole range of keys, and scans with small pages.
+    /// Inserts and deletes of rows in a whole range of keys, scans with small pages, counts, offsets and groups.
     Rows,
     /// Atomic transfers between accounts in one partition, and counts of the rows that they move.
     Bank,
@@ -155,7 +155,11 @@ impl Workload {
                 of(Mode::Eventual),
             ],
             Self::Counter => vec![of(Mode::Linearizable)],
-            Self::Rows => vec![of(Mode::Linearizable), of(Mode::Linearizable), bounded(500), of(Mode::Eventual)],
+            Self::Rows => {
+                let strong = of(Mode::Linearizable);
+                let eventual = of(Mode::Eventual);
+                vec![strong, strong, bounded(500), of(Mode::Session), eventual, eventual]
+            }
             Self::Transactions => {
                 let strong = of(Mode::Linearizable);
                 vec![strong, strong, of(Mode::Lease), bounded(200), of(Mode::Session), of(Mode::Eventual)]
@@ -213,6 +217,8 @@ pub struct Settings {
     pub across: f64,
     /// The probability that such a batch is not atomic. Needs feature level 4.
     pub separate: f64,
+    /// Whether scans may have an offset or a delimiter. Needs feature level 6.
+    pub positions: bool,
     /// The seed of all random choices.
     pub seed: u64,
     /// The folder for the backups of the workload `history`. `None`: they stay in memory.
@@ -243,6 +249,7 @@ impl Settings {
             drop_replies: if workload == Workload::Counter { 0.2 } else { 0.02 },
             across: 0.0,
             separate: 0.0,
+            positions: false,
             seed,
             backups: None,
         }

@@ -50,9 +50,13 @@ impl Registers {
     }
 
     pub(super) async fn step(&self, client: &mut Client) {
+        if client.end_short_session(|key, mode| Op::Read { key, mode }).await {
+            return;
+        }
+
         let key = self.draw_key(&mut client.rng);
         let op = if self.are_counters { draw_counter_op(client, key) } else { self.draw_op(client, key) };
-        let event = client.invoke(&op).await;
+        let event = client.invoke_in_any_session(&op).await;
         if !self.are_counters {
             self.note_value(&op, &event);
         }

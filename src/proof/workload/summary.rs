@@ -69,7 +69,7 @@ impl Summary {
             Kind::Info => "info",
         };
         let name = match event.f.as_str() {
-            "read" | "scan" => format!("{}/{}/{kind}", event.f, event.mode().mode.name()),
+            "read" | "scan" | "query" => format!("{}/{}/{kind}", event.f, event.mode().mode.name()),
             f => format!("{f}/{kind}"),
         };
         *self.ops.entry(name).or_default() += 1;

@@ -182,6 +182,7 @@ impl Newcomer {
     /// Returns when the connection has to be closed. Waits for ever if the client is recognized in time.
     pub(crate) async fn expired(&self) -> Expired {
         let why = tokio::select! {
+            biased;
             () = self.displaced.notified() => Expired::Displaced,
             () = sleep_until(self.until) => Expired::Late,
         };

@@ -182,6 +182,49 @@ pub(crate) struct Running {
 }
 
 impl Process {
+    /// A process without a data directory, which does not run as a node yet. It listens at `address`.
+    pub(super) fn new(
+        config: NodeConfig,
+        address: std::net::SocketAddr,
+        identity: Identity,
+        security: Arc<Security>,
+        scope: Arc<Scope>,
+    ) -> Self {
+        Self {
+            advertised: config.advertised_at(address),
+            security,
+            limits: Arc::new(config.limits.clone()),
+            deadline_default: Duration::from_millis(config.deadline_default_ms.into()),
+            budgets: Budgets::default(),
+            scope,
+            names: Arc::new(names::Names::open(None)),
+            releases: Arc::default(),
+            data: None,
+            control: None,
+            recovery_asked: watch::Sender::default(),
+            recovery: None.into(),
+            running: ArcSwapOption::empty(),
+            forming: FormingState::new(&identity.uuid),
+            waiting: Waiting::default(),
+            // A founder may still be forming the cluster. It becomes a member when it runs (`Process::run`).
+            is_member: AtomicBool::new(identity.cluster_id.is_some() && !identity.founder),
+            lifecycle: Lifecycle::default(),
+            scan: progress::Scan::default(),
+            start: None,
+            starts: Arc::default(),
+            changes: Arc::default(),
+            audit: Audit::default(),
+            switches: std::sync::OnceLock::new(),
+            newcomers: Newcomers::default(),
+            client_certificates: client_certificates::ClientCertificates::default(),
+            published_at: tokio::sync::Mutex::default(),
+            passwords: crate::passwords::Passwords::default(),
+            identity: tokio::sync::Mutex::new(identity),
+            failed: watch::Sender::new(None),
+            config,
+        }
+    }
+
     /// The running node, or why there is none.
     pub(crate) fn running(&self) -> Result<Arc<Running>, Error> {
         self.running.load_full().ok_or_else(|| self.not_running())
@@ -279,7 +322,7 @@ impl Process {
         let merge_after = Duration::from_millis(self.config.merge_after_ms);
         let parts = Parts {
             clock,
-            endpoint: Arc::clone(&endpoint),
+            endpoint,
             raft,
             recovered,
             map,
@@ -294,25 +337,39 @@ impl Process {
         let node = Node::start(parts);
         node.set_label(&self.config.name, releases::OWN_RELEASE);
         node.ask_older_nodes_by(self.older_digests());
-        env::spawn(Arc::clone(&self.changes).follow_maps(Arc::clone(node.routing())));
         let responder = Responder::start(Arc::clone(&node), Arc::clone(&self.limits), self.deadline_default);
         responder.etcd().describe(&self.config.name, self.etcd_urls());
         responder.etcd().set_rate(self.etcd_rate());
-        let (names, releases) = (Arc::clone(&self.names), Arc::clone(&self.releases));
-        let frames =
-            FrameServer::new(cluster_id.clone(), id, endpoint, transport).with_known_starts(Arc::clone(&self.starts));
-        let frames = frames.on_hello(move |node, hello| {
-            names.learn(node, &hello.name);
-            releases.learn(node, &hello.release);
-        });
-        let catch_up = CatchUp::new(node::voters_here(&node));
-        env::spawn(Arc::clone(&catch_up).run(Arc::clone(&node)));
-        self.is_member.store(true, Ordering::Release);
-        self.running.store(Some(Arc::new(Running { cluster_id, responder, frames, catch_up, syncs, owners })));
+        let running = self.start_tasks(cluster_id, responder, transport);
+        self.running.store(Some(Arc::new(Running { syncs, owners, ..running })));
         Ok(node)
     }
 
-    fn transport(&self, cluster_id: &str, id: NodeId) -> Arc<TcpTransport> {
+    /// Starts the tasks that follow a node which has just started.
+    pub(super) fn start_tasks(
+        &self,
+        cluster_id: String,
+        responder: Responder,
+        transport: Arc<TcpTransport>,
+    ) -> Running {
+        let node = responder.node();
+        env::spawn(Arc::clone(&self.changes).follow_maps(Arc::clone(node.routing())));
+        let catch_up = CatchUp::new(node::voters_here(node));
+        env::spawn(Arc::clone(&catch_up).run(Arc::clone(node)));
+
+        let names = Arc::clone(&self.names);
+        let releases = Arc::clone(&self.releases);
+        let frames = FrameServer::new(cluster_id.clone(), node.id(), Arc::clone(node.endpoint()) as _, transport);
+        let frames = frames.with_known_starts(Arc::clone(&self.starts)).on_hello(move |node, hello| {
+            names.learn(node, &hello.name);
+            releases.learn(node, &hello.release);
+        });
+
+        self.is_member.store(true, Ordering::Release);
+        Running { cluster_id, responder, frames, catch_up, syncs: None, owners: None }
+    }
+
+    pub(super) fn transport(&self, cluster_id: &str, id: NodeId) -> Arc<TcpTransport> {
         let start = self.start.clone().unwrap_or_else(|| Start::unnumbered(env::random_u64()));
         let dial = self.config.dial.clone();
         let security = Arc::clone(&self.security);

@@ -16,11 +16,14 @@ use meridian_transport::{Frame, Inbox, endpoint::Endpoint};
 use rand::{RngExt as _, seq::SliceRandom as _};
 use std::{
     collections::BTreeMap,
+    net::SocketAddr,
     sync::{Arc, Mutex},
     time::Duration,
 };
 use tokio::time::{Instant, sleep, timeout_at};
 
+/// The address with the number n is this port plus n, in the network of virtual time.
+const PORTS_FROM: u64 = 1_000;
 const JOIN_DEADLINE: Duration = Duration::from_secs(5);
 const JOIN_EVERY: Duration = Duration::from_secs(2);
 
@@ -34,12 +37,12 @@ impl Addresses {
     }
 
     pub(crate) fn of(&self, n: u64) -> String {
-        format!("node-{}:7170", self.number_of(NodeId(n)))
+        format!("127.0.0.1:{}", PORTS_FROM + self.number_of(NodeId(n)))
     }
 
     pub(crate) fn set(&self, node: NodeId, address: &str) {
-        if let Some(number) = address.strip_prefix("node-").and_then(|rest| rest.strip_suffix(":7170")?.parse().ok()) {
-            self.0.lock().unwrap().insert(node, number);
+        if let Ok(address) = address.parse::<SocketAddr>() {
+            self.0.lock().unwrap().insert(node, u64::from(address.port()) - PORTS_FROM);
         }
     }
 

@@ -1,6 +1,9 @@
 //! The faults of a run, as data. Their names in JSON are part of stored plans and must not change.
 
+pub(crate) mod absences;
 pub(crate) mod addresses;
+pub(crate) mod clock;
+pub(crate) mod first_node;
 pub(crate) mod lasting;
 pub(crate) mod nemesis;
 pub(crate) mod operator;
@@ -65,6 +68,10 @@ pub(crate) enum Fault {
     Reset { target: Target },
     /// All links are slow and lose messages.
     BadLinks(Links),
+    /// The links to one node are long and thin.
+    SlowLinks { target: Target, delay_ms: u64, bytes_per_s: u64 },
+    /// One node gets no log entries, or no maps. All other messages reach it.
+    Withhold { target: Target, what: absences::Updates },
     /// Syncs take this long.
     SlowDisk { target: Target, sync_ms: u64 },
     /// The nodes crash, and each comes back at the address of the next one.
@@ -132,6 +139,8 @@ impl Fault {
             Self::Disconnect { .. } => "disconnect",
             Self::Reset { .. } => "reset",
             Self::BadLinks(_) => "bad-links",
+            Self::SlowLinks { .. } => "slow-links",
+            Self::Withhold { .. } => "withhold",
             Self::SlowDisk { .. } => "slow-disk",
             Self::SwapAddresses { .. } => "swap-addresses",
             Self::AllSlow(_) => "all-slow",

@@ -5,16 +5,17 @@
 //! * at most [`DAMAGED_MAX`] disks are lost, so that every group can continue;
 //! * the histories of all workloads have an entry for each fault, which says whether it had an effect.
 
+mod requests;
+
 use crate::{
-    faults::{Fault, Target, Way, operator::Operator, replica_counts},
+    faults::{Fault, Target, Way, absences, operator::Operator, replica_counts},
     plan::{Plan, Planned, Work},
     scenarios::clocks,
     world::World,
 };
 use meridian_base::{
-    error::Reason,
     feature::Level,
-    key::{DRIVER, KeyKind, Layout, NodeId, PartitionId, ReplicaId},
+    key::{DRIVER, NodeId, PartitionId, ReplicaId},
 };
 use meridian_env::{Scope, spawn};
 use meridian_log::{
@@ -22,8 +23,7 @@ use meridian_log::{
     memory::{FailedSync, Lose, SyncTime},
     snapshots::MemorySnapshots,
 };
-use meridian_node::{SplitAt, merge_partitions, split_partition};
-use meridian_placement::{Command, CreateKeyspace, Map, Reply, SplitBy, SplitPoints};
+use meridian_placement::{Command, Map, SplitPoints};
 use meridian_proof::recorder::Recorder;
 use meridian_transport::memory::Shape;
 use serde_json::json;
@@ -45,8 +45,6 @@ const CLOG_STEP: Duration = Duration::from_millis(40);
 const RECONNECT: Duration = Duration::from_millis(200);
 /// A node that has met others tells the clock of its start for this long at most.
 const CLOCK_SETTLES: Duration = Duration::from_secs(10);
-/// Deadline of a request to the placement driver.
-const DRIVE_DEADLINE: Duration = Duration::from_secs(5);
 
 /// What must be undone when a fault ends.
 #[derive(Default)]
@@ -242,6 +240,9 @@ impl Nemesis {
                 world.network().shape_all(links.shape());
                 Active { links: true, nodes: world.all(), ..Active::default() }
             }
+            Fault::SlowLinks { target, .. } | Fault::Withhold { target, .. } => {
+                hit(self.find(target).inspect(|n| absences::install(world, *n, &planned.fault))?)
+            }
             Fault::AllSlow(slowness) => {
                 slowness.install(world);
                 Active { links: true, disks: world.all(), nodes: world.all(), ..Active::default() }
@@ -266,19 +267,7 @@ impl Nemesis {
             Fault::Replicas { work, replicas } => hit(replica_counts::change(world, &self.0.plan, *work, *replicas)?),
             Fault::Snapshot { target } => hit(self.snapshot(target)?),
             Fault::Join => self.join()?,
-            Fault::Keyspace { name, hashed, partitions } => {
-                let layout = if *hashed { Layout::Hashed } else { Layout::Ordered };
-                let (kind, split_points) = (KeyKind::Bytes, split_points(*hashed, *partitions));
-                let (name, avoid) = (name.clone(), BTreeSet::new());
-                hit(self.drive(Command::CreateKeyspace(CreateKeyspace {
-                    name,
-                    kind,
-                    layout,
-                    replicas: 0,
-                    split_points,
-                    avoid,
-                }))?)
-            }
+            Fault::Keyspace { name, hashed, partitions } => hit(self.create_keyspace(name, *hashed, *partitions)?),
             Fault::SlowDisk { .. }
             | Fault::WithoutPart { .. }
             | Fault::StalledDisk { .. }
@@ -406,6 +395,7 @@ impl Nemesis {
             }
         }
         self.unblock(&active.blocked);
+        absences::undo(world, &active.nodes, &planned.fault);
         if let Fault::Clog { free, .. } = &planned.fault {
             self.unclog(free, &active.clogged).await;
         }
@@ -597,109 +587,6 @@ impl Nemesis {
             }
             other => unreachable!("affects no disk: {other:?}"),
         })
-    }
-
-    fn transfer(&self, work: usize, partition: u32) -> Option<u64> {
-        let world = &self.0.world;
-        let id = self.partition(work, partition)?;
-        let leader = world.leader_of(id)?;
-        let life = world.life(leader)?;
-        let here = life.node.partition(id)?;
-        let to = here.group().status().voters.into_iter().find(|replica| replica.node.0 != leader)?;
-        life.scope.enter(|| {
-            spawn(async move {
-                let _refused = here.group().transfer(to.id).await;
-            })
-        });
-        Some(leader)
-    }
-
-    /// Asks a node to split a partition, and returns the node. The split may fail.
-    ///
-    /// Partitions of workloads that need all their rows in one partition are not split.
-    fn split(&self, work: usize, partition: u32) -> Option<u64> {
-        if self.0.plan.workloads.get(work)?.workload.needs_one_partition() {
-            return None;
-        }
-        let world = self.0.world.clone();
-        let id = self.partition(work, partition)?;
-        let n = *world.awake().first()?;
-        let life = world.life(n)?;
-        let scope = Arc::clone(&life.scope);
-        scope.enter(|| {
-            spawn(async move {
-                if split_partition(&life.node, id, SplitAt::Middle(SplitBy::Bytes), Instant::now() + DRIVE_DEADLINE)
-                    .await
-                    .is_ok()
-                {
-                    world.count("divided");
-                }
-            })
-        });
-        Some(n)
-    }
-
-    /// Asks a node to merge a partition with the next one, and returns the node. The merge may fail.
-    fn merge(&self, work: usize, partition: u32) -> Option<u64> {
-        let world = self.0.world.clone();
-        let id = self.partition(work, partition)?;
-        let n = *world.awake().first()?;
-        let life = world.life(n)?;
-        let scope = Arc::clone(&life.scope);
-        scope.enter(|| {
-            spawn(async move {
-                match merge_partitions(&life.node, id, None, Instant::now() + DRIVE_DEADLINE).await {
-                    Ok(_) => world.count("merged"),
-                    Err(error) if error.reason == Reason::Overloaded => world.count("merges-cancelled"),
-                    Err(error) => world.note(format_args!("{id} is not merged: {error}")),
-                }
-            })
-        });
-        Some(n)
-    }
-
-    fn snapshot(&self, target: &Target) -> Option<u64> {
-        let n = self.awake(target)?;
-        let life = self.0.world.life(n)?;
-        for partition in life.node.partitions() {
-            life.scope
-                .enter(|| spawn(async move { partition.group().snapshot_now(Instant::now() + DRIVE_DEADLINE).await }));
-        }
-        Some(n)
-    }
-
-    fn join(&self) -> Option<Active> {
-        let world = self.0.world.clone();
-        // One node at a time, and at most eight.
-        if world.all().len() >= 8 || self.0.joining.swap(true, Ordering::Relaxed) {
-            return None;
-        }
-        let this = self.clone();
-        spawn(async move {
-            let n = world.join().await;
-            world.note(format_args!("{n} has joined"));
-            world.count("joined");
-            this.0.joining.store(false, Ordering::Relaxed);
-        });
-        Some(Active::default())
-    }
-
-    /// Sends a command to the placement driver through a node, and returns the node. The command may fail.
-    fn drive(&self, command: Command) -> Option<u64> {
-        let world = self.0.world.clone();
-        let n = *world.awake().first()?;
-        let life = world.life(n)?;
-        let node = Arc::clone(&life.node);
-        life.scope.enter(|| {
-            spawn(async move {
-                match node.driver().execute(&command, Instant::now() + DRIVE_DEADLINE).await {
-                    Ok(Reply::KeyspaceCreated { created: true, .. }) => world.count("keyspaces-created"),
-                    Ok(Reply::KeyspaceDropped { dropped: true }) => world.count("keyspaces-dropped"),
-                    other => world.note(format_args!("{command:?}: {other:?}")),
-                }
-            })
-        });
-        Some(n)
     }
 }
 

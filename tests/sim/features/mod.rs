@@ -18,6 +18,7 @@
 //! | `waiting_calls` | `_etcd.waits` | a lock has one holder, also if calls wait while the feature level rises |
 //! | `etcd_again` | `_etcd.again` | the revision of a store that is made again never falls |
 //! | `leader_zones` | `zoned`, and others | leaders come to the zones of their keyspace |
+//! | `slow_readers` | `unread` | a stream that is read slowly has the right rows, and one that is never read stops no other client |
 //! | `pressure` | all | nothing of its own: the planners split and move for pressed nodes, beside all other checks |
 //!
 //! The clients are few and slow, so that a run takes little longer. Any request may be refused while there are faults.
@@ -38,6 +39,7 @@ mod positions;
 mod pressure;
 mod quota;
 mod recovery;
+mod slow_readers;
 mod ttl;
 pub(crate) mod waiting_calls;
 mod writes;
@@ -60,7 +62,7 @@ use tokio::task::JoinHandle;
 const SHARE: f64 = 0.25;
 
 /// Each of these must have happened in many runs together.
-pub(crate) const COUNTED: [&str; 39] = [
+pub(crate) const COUNTED: [&str; 41] = [
     "ttl/expired",
     "ttl/not-expired",
     "quota/refused",
@@ -98,6 +100,8 @@ pub(crate) const COUNTED: [&str; 39] = [
     "leader-zones/judged",
     "pressure/split",
     "pressure/moved",
+    "slow-readers/judged",
+    "slow-readers/unread",
     "features/split",
     "features/merged",
 ];
@@ -134,13 +138,15 @@ pub(crate) struct Features {
     pub(crate) leader_zones: bool,
     /// Whether nodes are short of a resource at times.
     pub(crate) pressure: bool,
+    /// In a plan with servers: whether some clients read their streams slowly, or not at all.
+    pub(crate) slow_readers: bool,
     /// Whether partitions of the features' keyspaces are split and merged on request.
     pub(crate) reshape: bool,
 }
 
 impl Features {
     /// The ways to make a plan smaller.
-    pub(crate) const REMOVALS: [fn(&mut Self); 17] = [
+    pub(crate) const REMOVALS: [fn(&mut Self); 18] = [
         |features| features.ttl = false,
         |features| features.quota = false,
         |features| features.ordered_watch = false,
@@ -157,6 +163,7 @@ impl Features {
         |features| features.waiting_calls = false,
         |features| features.leader_zones = false,
         |features| features.pressure = false,
+        |features| features.slow_readers = false,
         |features| features.reshape = false,
     ];
 
@@ -183,6 +190,7 @@ impl Features {
             waiting_calls,
             leader_zones: has("leader zones", SHARE),
             pressure: has("pressure", SHARE),
+            slow_readers: has("slow readers", 2.0 * SHARE),
             reshape: has("reshape", 0.5),
         }
     }
@@ -289,6 +297,7 @@ impl Running {
         }
         this.start_cancelled_calls().await;
         this.start_leader_zones();
+        this.start_slow_readers().await;
         this.disturbing.extend(features.pressure.then(|| spawn(pressure::cause(Arc::clone(&this.context)))));
         this
     }
@@ -313,6 +322,16 @@ impl Running {
         if self.features.etcd_again {
             self.disturbing.push(spawn(etcd_again::remake(context())));
             self.working.push(spawn(etcd_again::write(context())));
+        }
+    }
+
+    async fn start_slow_readers(&mut self) {
+        let context = || Arc::clone(&self.context);
+        if self.features.slow_readers && self.context.plan.servers {
+            self.context.create_keyspace(slow_readers::KEYSPACE).await;
+            slow_readers::load(&self.context).await;
+            self.working.push(spawn(slow_readers::read(context())));
+            self.disturbing.extend(self.features.reshape.then(|| spawn(context().reshape(slow_readers::KEYSPACE))));
         }
     }
 

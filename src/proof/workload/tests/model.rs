@@ -6,9 +6,12 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use meridian_base::{
     error::{Error, Outcome, Reason},
-    key::PartitionId,
+    key::{KeyKind, PartitionId},
 };
-use meridian_client::token::{Seen, SessionToken};
+use meridian_client::{
+    query::span_of_query,
+    token::{Seen, SessionToken},
+};
 use meridian_proto::{
     op::{self, Answer},
     v1::{self, batch_item, batch_item_reply, condition::Must},
@@ -144,7 +147,8 @@ impl Model {
             op::Op::Scan(scan) => Answer::Scan(self.scan(scan, node)),
             op::Op::Count(count) => {
                 let (index, read) = self.serve(count.options, node);
-                let rows = self.states[index].1.keys().filter(|key| key.starts_with(&count.prefix)).count();
+                let span = span_of_query(KeyKind::Bytes, count.range.as_ref(), &count.prefix).unwrap();
+                let rows = self.states[index].1.keys().filter(|key| span.contains(key)).count();
                 Answer::Count(v1::CountReply { count: rows as u64, reads: vec![read], covered: None })
             }
             op::Op::OpenSession(_) => {

@@ -4,7 +4,7 @@
 //! during all those queries. Any other row is in one of the scans, or its put was open in between. At a snapshot, a plain
 //! scan gives the exact rows.
 
-mod model;
+mod queries;
 
 use super::context::{Context, pause};
 use meridian_base::{
@@ -12,12 +12,13 @@ use meridian_base::{
     feature::Level,
 };
 use meridian_env::spawn;
+use meridian_proof::query::{Keys, KnownKeys, Query, QueryAnswer, QueryKind};
 use meridian_proto::{
     op::{Answer, Op},
     v1,
 };
-use model::{FOLDERS, Keys, Kind, Query, Reply, Rows};
 use parking_lot::Mutex;
+use queries::{FOLDERS, draw_query};
 use rand::{RngExt as _, rngs::StdRng, seq::IndexedRandom as _};
 use std::{collections::BTreeMap, sync::Arc};
 use tokio::task::JoinHandle;
@@ -91,7 +92,7 @@ impl Reader {
             }
             let earlier_puts = puts.lock().clone();
             let Some(after) = self.all_keys(v1::ReadOptions::default()).await else { continue };
-            let mut rows = Rows { certain: &before & &after, possible: &before | &after };
+            let mut rows = KnownKeys { certain: &before & &after, possible: &before | &after };
             rows.possible.extend(earlier_puts.keys().cloned());
             self.judge(&std::mem::take(&mut replies), &rows);
             puts.lock().retain(|key, _| earlier_puts.get(key) != Some(&true));
@@ -108,16 +109,16 @@ impl Reader {
         // Rows and partitions change meanwhile.
         pause(&mut self.rng, 100..2_000).await;
         let replies = self.ask_some(&keys, &options).await;
-        self.judge(&replies, &Rows { certain: keys.clone(), possible: keys });
+        self.judge(&replies, &KnownKeys { certain: keys.clone(), possible: keys });
         (!replies.is_empty()).then(|| self.context.world.count("positions/snapshots"))
     }
 
-    fn judge(&self, replies: &[(Query, Reply)], rows: &Rows) {
+    fn judge(&self, replies: &[(Query, QueryAnswer)], rows: &KnownKeys) {
         for (query, reply) in replies {
             let (counter, failure) = match query.kind {
-                Kind::Count => ("positions/counts", "wrong-count"),
-                Kind::Offset(_) => ("positions/offsets", "wrong-offset"),
-                Kind::Groups(_) => ("positions/groups", "wrong-groups"),
+                QueryKind::Count => ("positions/counts", "wrong-count"),
+                QueryKind::Offset(_) => ("positions/offsets", "wrong-offset"),
+                QueryKind::Groups(_) => ("positions/groups", "wrong-groups"),
             };
             if !query.allows(reply, rows) {
                 self.context.fail(failure, format!("{query:?} gave {reply:?} of {rows:?}"));
@@ -130,10 +131,10 @@ impl Reader {
     }
 
     /// Sends random queries until one fails.
-    async fn ask_some(&mut self, known: &Keys, options: &v1::ReadOptions) -> Vec<(Query, Reply)> {
+    async fn ask_some(&mut self, known: &Keys, options: &v1::ReadOptions) -> Vec<(Query, QueryAnswer)> {
         let mut replies = Vec::new();
         for _ in 0..QUERIES {
-            let query = Query::draw(&mut self.rng, known);
+            let query = draw_query(&mut self.rng, known);
             let Some(reply) = self.ask(&query, options.clone()).await else { break };
             self.context.world.note(format_args!("{query:?} at {}: {reply:?}", options.at));
             replies.push((query, reply));
@@ -141,31 +142,15 @@ impl Reader {
         replies
     }
 
-    async fn ask(&mut self, query: &Query, options: v1::ReadOptions) -> Option<Reply> {
-        let lower = query.from.clone().map(|key| v1::Bound { key: key.into(), inclusive: true });
-        let upper = query.to.clone().map(|key| v1::Bound { key: key.into(), inclusive: false });
-        let mut scan = v1::ScanRequest {
-            keyspace: KEYSPACE.into(),
-            range: Some(v1::KeyRange { lower, upper }),
-            prefix: query.prefix.into(),
-            limit: query.limit.map(|limit| limit as u64),
-            keys_only: query.keys_only,
-            page_rows: self.rng.random_range(0..8),
-            options: Some(options),
-            ..Default::default()
-        };
-        scan.set_order(if query.reverse { v1::Order::Descending } else { v1::Order::Ascending });
-        match query.kind {
-            Kind::Offset(offset) => scan.offset = offset as u64,
-            Kind::Groups(delimiter) => scan.delimiter = delimiter.into(),
-            Kind::Count => {
-                let v1::ScanRequest { keyspace, range, prefix, options, .. } = scan;
-                let count = Op::Count(v1::CountRequest { keyspace, range, prefix, options });
+    async fn ask(&mut self, query: &Query, options: v1::ReadOptions) -> Option<QueryAnswer> {
+        let page_rows = self.rng.random_range(0..8);
+        match query.request(KEYSPACE, options) {
+            Op::Scan(scan) => self.scan(v1::ScanRequest { page_rows, ..scan }).await.map(QueryAnswer::Keys),
+            count => {
                 let Answer::Count(reply) = self.send(count).await? else { panic!("no count") };
-                return Some(Reply::Count(reply.count as usize));
+                Some(QueryAnswer::Count(reply.count as usize))
             }
         }
-        self.scan(scan).await.map(Reply::Keys)
     }
 
     async fn all_keys(&mut self, options: v1::ReadOptions) -> Option<Keys> {
