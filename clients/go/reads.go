@@ -143,7 +143,7 @@ func (r *reading) isEventual() bool {
 func (r *reading) observe(infos ...*pb.ReadInfo) {
 	for _, info := range infos {
 		if r.named != nil {
-			info.SessionToken = r.named.completeToken(info.SessionToken)
+			info.SessionToken = r.named.completeToken(info)
 		}
 		r.client.observe(r.session, info.GetSessionToken())
 		if r.report != nil {

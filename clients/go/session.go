@@ -17,6 +17,9 @@ const recordBytes = 25
 // The record of this partition has a version of the map as its log index.
 const mapRecord = 0
 
+// A record whose partition has this bit has an epoch of its bounds as its log index.
+const epochMark = 1 << 62
+
 // Session remembers what one user has written and read. Pass it as an option to writes and reads: a read then sees at
 // least that, and any replica can serve it. The zero value has seen nothing. Goroutines can share a session. A nil
 // session is no option: the read keeps its level.
@@ -92,12 +95,23 @@ func (s *Session) mapVersion() uint64 {
 
 // completeToken keeps later reads of a session from being routed by a map from before the partition's last split or merge.
 // For a request without a Route, the node does that.
-func (p *part) completeToken(token []byte) []byte {
-	if p.Epoch.GetBounds() <= 1 {
-		return token
+func (p *part) completeToken(info *pb.ReadInfo) []byte {
+	token := info.SessionToken
+	if p.Epoch.GetBounds() > 1 {
+		token = appendRecord(token, mapRecord, p.table.mapVersion)
 	}
+
+	// After two changes that this client has missed, the keys may have left the partition and come back.
+	if bounds := info.Epoch.GetBounds(); bounds >= p.Epoch.GetBounds()+2 {
+		token = appendRecord(token, info.Partition|epochMark, bounds)
+	}
+	return token
+}
+
+func appendRecord(token []byte, partition, index uint64) []byte {
 	record := [recordBytes]byte{1}
-	binary.BigEndian.PutUint64(record[9:], p.table.mapVersion)
+	binary.BigEndian.PutUint64(record[1:], partition)
+	binary.BigEndian.PutUint64(record[9:], index)
 	return append(token, record[:]...)
 }
 

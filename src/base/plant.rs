@@ -133,6 +133,12 @@ bugs! {
     StalenessClaimedZero = "staleness-claimed-zero", "FaunaDB 2.5.4", "levels (stale beyond what the answer says)";
     /// A replica answers a session read before it has applied the session's last write.
     SessionTokenIgnored = "session-token-ignored", "FaunaDB 2.5.4 (reads that go back)", "levels (session order)";
+    /// A replica from before a split or a merge answers requests that were routed by a later map.
+    OldBoundsAnswer = "old-bounds-answer", "Meridian 0.6 (a new map taken for a new replica)", "levels (a session misses its own write)";
+    /// The child of a missed split is opened without rows, and answers weak reads.
+    EmptyReplicaAnswers = "empty-replica-answers", "Meridian 0.6", "rows (a read without a state)";
+    /// A client believes the map of its first node, also if that node is out of contact.
+    MapOfOneNode = "map-of-one-node", "Meridian 0.6", "clients that have lost their first node";
     /// The session token of a write does not include the write itself.
     WriteTokenEarly = "write-token-early", "CockroachDB 65823", "levels (a session misses its own write)";
 

@@ -479,7 +479,7 @@ impl Admin {
     /// One request of `meridian cluster recover`.
     #[doc(hidden)]
     pub async fn recover_cluster(&self, request: v1::RecoverClusterRequest) -> Result<v1::RecoverClusterReply, Error> {
-        self.call(Unary::new("Admin/RecoverCluster", &request)).await
+        self.call(Unary::new("Admin/RecoverCluster", &request).repeat(Repeat::OnlyIfLost)).await
     }
 
     /// Changes the settings of a keyspace: how long it remembers replaced rows.

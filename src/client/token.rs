@@ -13,7 +13,8 @@
 //! | 8 | log index that the partition had applied; for the map, its version |
 //! | 8 | highest version of a row at that index; 0 for the map |
 //!
-//! Numbers are big-endian.
+//! Numbers are big-endian. A record whose partition has bit 62 set names an epoch of that partition's bounds in the place of
+//! the log index. Clients need not know that to join tokens.
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use meridian_base::{
@@ -27,6 +28,8 @@ pub const RECORD_BYTES: usize = 25;
 /// Most records in a token.
 pub const RECORDS_MAX: usize = 16_384;
 const FORMAT: u8 = 1;
+/// Marks the record of an epoch. No id of a partition gets this high.
+const EPOCH_MARK: u64 = 1 << 62;
 
 /// What was seen of one partition.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -75,6 +78,27 @@ impl SessionToken {
     #[must_use]
     pub fn map_version(&self) -> u64 {
         self.seen(DRIVER).map_or(0, |seen| seen.index)
+    }
+
+    /// The token of an answer that needs a map with at least this epoch of the partition's bounds.
+    pub(crate) fn of_epoch(partition: PartitionId, bounds: u64) -> Self {
+        Self::of(PartitionId(partition.0 | EPOCH_MARK), Seen { index: bounds, version: 0 })
+    }
+
+    /// The epochs of bounds that a map must have at least, to route the reads of this session.
+    #[doc(hidden)]
+    pub fn epochs(&self) -> impl Iterator<Item = (PartitionId, u64)> {
+        let marked = self.seen.range(PartitionId(EPOCH_MARK)..);
+        marked.map(|(partition, seen)| (PartitionId(partition.0 & !EPOCH_MARK), seen.index))
+    }
+
+    /// Whether any map of this version can route the reads of this session.
+    #[doc(hidden)]
+    #[must_use]
+    #[inline]
+    pub fn fits_every_map_of(&self, version: u64) -> bool {
+        let has_epochs = self.seen.last_key_value().is_some_and(|(partition, _)| partition.0 >= EPOCH_MARK);
+        !has_epochs && self.map_version() <= version
     }
 
     /// Decodes a token, or several that were appended to each other. No bytes mean that nothing was seen yet.

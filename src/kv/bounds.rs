@@ -14,6 +14,8 @@ pub struct NotOwned {
     pub key: Option<Bytes>,
     /// Positions that the partition owns.
     pub owned: Span,
+    /// Whether it is sealed for a merge. It then refuses its own keys as well.
+    pub is_sealed: bool,
 }
 
 impl From<NotOwned> for Error {
@@ -21,11 +23,9 @@ impl From<NotOwned> for Error {
         let requested = refusal.key.map_or_else(|| "part of the requested range".to_owned(), |key| printable(&key));
         let start = printable(&refusal.owned.start);
         let end = refusal.owned.end.map_or_else(|| "the end".to_owned(), |end| printable(&end));
-        // A sealed partition refuses its own keys as well.
-        let message = format!(
-            "{requested} is not served by this partition, which has positions {start} to {end} and serves none of them \
-             while it is merged"
-        );
+        let sealed = if refusal.is_sealed { " and serves none of them while it is merged" } else { "" };
+        let message =
+            format!("{requested} is not served by this partition, which has positions {start} to {end}{sealed}");
         Self::new(Reason::WrongPartition, message)
     }
 }
@@ -163,7 +163,22 @@ impl Bounds {
         }
     }
 
-    fn not_owned(&self, key: Option<&Bytes>) -> NotOwned {
-        NotOwned { key: key.cloned(), owned: self.span.clone() }
+    pub(super) fn not_owned(&self, key: Option<&Bytes>) -> NotOwned {
+        NotOwned { key: key.cloned(), owned: self.span.clone(), is_sealed: self.sealed.is_some() }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_sealed_partition_speaks_of_a_merge() {
+        let mut bounds = Bounds::new(Layout::Ordered, Span::new(Bytes::new(), Some("m".into())));
+        let refusal = |bounds: &Bounds| Error::from(bounds.check(&"x".into()).unwrap_err()).message;
+        assert_eq!(refusal(&bounds), r#""x" is not served by this partition, which has positions "" to "m""#);
+
+        bounds.set_sealed(Some(7));
+        assert!(refusal(&bounds).ends_with("while it is merged"));
     }
 }

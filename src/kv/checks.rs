@@ -100,7 +100,7 @@ impl Checks {
                     (Some(owned), asked) => owned == asked.unwrap_or(Tokens::ALL),
                     (None, _) => true,
                 };
-            if is_whole { Ok(()) } else { Err(NotOwned { key: range.span.end.clone(), owned: bounds.span().clone() }) }
+            if is_whole { Ok(()) } else { Err(bounds.not_owned(range.span.end.as_ref())) }
         })
     }
 

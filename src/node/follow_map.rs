@@ -18,7 +18,7 @@ use super::{
     machines::{DriverMachine, PartitionMachine},
     maps::{on_own_thread, versions::Versions},
     replicas::Replicas,
-    reshape::{children, recovery},
+    reshape::{children, missed_splits, recovery},
 };
 use crate::upkeep::{leftovers, retention};
 use bytes::Bytes;
@@ -145,7 +145,7 @@ pub(super) async fn run(node: Weak<Node>, mut map: Arc<Map>, stored: VecDeque<st
             tokio::pin!(changed);
             changed.as_mut().enable();
             // If something changed after `follow` began, this returns at once.
-            match this.saved_map.due() {
+            match this.saved_map.due().into_iter().chain(missed_splits::due(&this, &map)).min() {
                 Some(due) => drop(timeout_at(due, changed).await),
                 None => changed.await,
             }
@@ -253,7 +253,7 @@ async fn run_replica(
         }
         return initialize_if_asked(node, partition, replica).await;
     }
-    if needs_parent(replicas, id, replica).await? {
+    if needs_parent(replicas, id, replica).await? || missed_splits::waits_for_parent(node, map, partition, replica) {
         return Ok(());
     }
     let Some(keyspace) = map.keyspaces().get(&partition.keyspace) else {

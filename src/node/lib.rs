@@ -27,6 +27,7 @@
 //! | Who chooses the next leader? When does a leader hand over, and who does it? | `leadership::rank`; `leadership::schedule`, `leadership::hand_over` |
 //! | Who notices hung disks, slow links, frequent elections and stuck replicas? | `upkeep::symptoms`, `elections`, `upkeep::progress` |
 //! | How do other nodes learn who leads a partition? | `leadership::leaders` |
+//! | When may a replica answer a read? | `partition::read_rule` |
 //! | How does a write reach the log? | [`partition`] |
 //! | Where do requests wait for locked rows? | `machines::lock_waits` |
 //! | What time is it? | `clock::time`, which gives log entries their stamps |
@@ -106,9 +107,11 @@ pub use loading::{ProgressMeter, Start};
 pub use machines::lock_waits::{LockWaiter, LockWaits, lock_deadline};
 pub use machines::watchers::{Watcher, WatcherSet, Watchers};
 pub use machines::{DriverMachine, PartitionMachine};
+pub use maps::confirm::confirm_map;
 pub use maps::copies::{map_where, members_without_drop, nodes_behind, version_after_commands};
 pub use maps::with_whole;
 pub use partition::lock_queues::{LockQueues, Place as LockPlace, Waited};
+pub use partition::read_rule::OldBounds;
 pub use partition::traffic::ReplicaFigures;
 pub use partition::{CommittedWrite, Gauges, Partition, reservations::Reservations};
 pub use parts::{Disk, Node, Parts, Scale};
@@ -209,9 +212,14 @@ impl Node {
             group.initialize(&[first]).await.map_err(|error| {
                 Error::new(Reason::Internal, format!("the placement driver could not be initialized: {error}"))
             })?;
-            let (is_closed, requires_tls) = (is_secure, is_secure);
-            let command =
-                Command::Bootstrap { cluster_id, node, replicas_default, feature_level, is_closed, requires_tls };
+            let command = Command::Bootstrap {
+                cluster_id,
+                node,
+                replicas_default,
+                feature_level,
+                is_closed: is_secure,
+                requires_tls: is_secure,
+            };
             self.driver().execute(&command, deadline).await.map(|_| ())
         })
     }

@@ -120,6 +120,8 @@ pub struct Node {
     pub(super) drops: Arc<Drops>,
     /// Limits the whole maps that this node sends to nodes that lag.
     pub(super) maps_passed_on: Semaphore,
+    /// The latest round of [`crate::confirm_map`]. It is locked during the next one.
+    pub(super) map_confirmation: tokio::sync::Mutex<Option<MapConfirmation>>,
     pub(super) scale: Scale,
     pub(super) is_large: AtomicBool,
     /// The news for other nodes, while this one is in the placement driver of a large cluster.
@@ -152,6 +154,9 @@ pub struct Node {
     driver: Arc<DriverClient>,
     pub(super) disk: Option<Disk>,
 }
+
+/// When a node has asked whether its map is current, and with which result.
+type MapConfirmation = (std::ops::Range<Instant>, Result<(), meridian_base::error::Error>);
 
 impl Node {
     /// Puts the parts together. Starts only the proposer: see [`Node::start`].
@@ -188,6 +193,7 @@ impl Node {
             damage: Arc::new(Damage { settings: parts.verify, ..Damage::default() }),
             saved_map,
             drops: Arc::default(),
+            map_confirmation: None.into(),
             maps_passed_on: Semaphore::new(MAPS_PASSED_ON_MAX),
             scale,
             is_large: AtomicBool::new(false),

@@ -15,7 +15,7 @@ use meridian_log::Recovered;
 use meridian_raft::{AnyGroup, Group, Machine, OpenError, RaftHub, Role, Status};
 use parking_lot::{Mutex, RwLock};
 use std::{collections::BTreeMap, io, sync::Arc};
-use tokio::sync::Notify;
+use tokio::{sync::Notify, time::Instant};
 
 /// The replicas on this node.
 pub(super) struct Replicas {
@@ -23,6 +23,8 @@ pub(super) struct Replicas {
     pub(super) raft: Arc<RaftHub>,
     /// Children that splits have created on this node and that are not open yet.
     pub(super) new_children: Arc<NewChildren>,
+    /// By child: the parents that have yet to apply a split which the map shows already.
+    pub(super) awaited_parents: Mutex<BTreeMap<PartitionId, ParentProgress>>,
     context: PartitionContext,
     partitions: RwLock<BTreeMap<PartitionId, Arc<Partition>>>,
     driver: RwLock<Option<Group<DriverMachine>>>,
@@ -30,6 +32,12 @@ pub(super) struct Replicas {
     recovered: Mutex<BTreeMap<(PartitionId, ReplicaId), Recovered>>,
     /// What the replicas have taken in, also while they are being opened.
     loaded: Mutex<BTreeMap<PartitionId, Arc<Loaded>>>,
+}
+
+/// A log index that a parent has applied, and since when.
+pub(super) struct ParentProgress {
+    pub(super) applied: u64,
+    pub(super) since: Instant,
 }
 
 impl Replicas {
@@ -44,6 +52,7 @@ impl Replicas {
         Self {
             raft,
             new_children,
+            awaited_parents: Mutex::default(),
             context,
             partitions,
             driver,

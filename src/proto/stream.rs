@@ -37,6 +37,11 @@ pub const BYTES_MAX_HEADER: &str = "meridian-message-bytes-max";
 pub const CLUSTER_HEADER: &str = "meridian-cluster";
 /// The header in which a pipeline names the node that it is meant for. Another node takes it for [`PASS_TO_HEADER`].
 pub const NODE_HEADER: &str = "meridian-node";
+/// The header with which `Topology.ListEndpoints` asks the node to make sure that its map is current. In the answer it is
+/// `true` or `false`.
+pub const MAP_CONFIRMED_HEADER: &str = "meridian-map-confirmed";
+/// The header of that answer with the version of the node's map.
+pub const MAP_VERSION_HEADER: &str = "meridian-map-version";
 /// The header with which a pipeline asks for heartbeats.
 pub const HEARTBEATS_HEADER: &str = "meridian-heartbeats";
 

@@ -74,7 +74,8 @@ pub(super) async fn restore(
         Error::new(Reason::KeyspaceUnknown, message).with("keyspace", name).with("next", next)
     };
     // Another node may have dropped it a moment ago.
-    let map = map_where(node, deadline, |map| !named(map, name).is_empty()).await;
+    meridian_node::confirm_map(node, deadline).await?;
+    let map = node.routing().map();
     let keyspace = named(&map, name).pop().ok_or_else(gone)?;
     Box::pin(check_name_is_free(node, new_name, Some(keyspace), deadline)).await?;
     let reply =

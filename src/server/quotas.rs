@@ -1,6 +1,6 @@
 //! Quotas: what a request counts for, and the methods `SetQuota` and `ListQuotas`. [`meridian_node::Quotas`] counts.
 
-use super::{access::Sender, effect::everywhere, topology::visible};
+use super::{access::Sender, effect::everywhere, topology::find_keyspace};
 use meridian_base::{error::Error, feature::Level};
 use meridian_node::{Demand, Node, QuotaUse, map_where};
 use meridian_placement::{
@@ -73,7 +73,7 @@ pub(super) async fn set(
     if !is_known(&map) && is_user {
         return Err(Error::field("user", format!("there is no user {name:?}; `meridian user list` shows all")));
     } else if !is_known(&map) {
-        visible(&map, name)?;
+        find_keyspace(node, name).await?;
     }
     let is_new = map.policies().quota(owner) == Quota::default();
     node.driver().execute(&Command::SetQuota(asked.clone()), deadline).await?;

@@ -17,7 +17,7 @@ use super::{
     commits::Carrier,
     convert::{self, Rules},
     pages::Pages,
-    read_point::{self, Freshness, SharedCheck},
+    read_point::{self, Freshness, InMap, SharedCheck},
     read_stats::ReadStats,
     request_counts::{Counts, RequestCounts},
 };
@@ -88,6 +88,7 @@ pub(super) struct Call<'a> {
     pub(super) carrier: &'a Arc<Carrier>,
     pub(super) leases: &'a Weak<dyn LeaseReader>,
     pub(super) partition: Arc<Partition>,
+    pub(super) in_map: InMap,
     pub(super) rules: Rules<'a>,
     /// Whether the partition is the store of etcd's API.
     pub(super) is_etcd: bool,
@@ -143,7 +144,10 @@ impl Executor {
                 requests.clear();
                 vec![Ok(Answer::OpenSession(Box::pin(self.open_session(deadline)).await))]
             }
-            Err(error) => requests.drain(..).map(|_| Err(error.clone())).collect(),
+            Err(error) => {
+                let error = confirmed(&self.node, error, deadline).await;
+                requests.drain(..).map(|_| Err(error.clone())).collect()
+            }
         };
         if is_write {
             for error in answers.iter_mut().filter_map(|answer| answer.as_mut().err()) {
@@ -156,9 +160,11 @@ impl Executor {
 
     /// Waits for changes in the partition that the request names.
     pub(crate) async fn watch(&self, request: Box<op::Request>, deadline: Instant) -> Result<Answer, Error> {
-        let call = self
-            .call(&self.node.routing().map(), Some(&request), Instant::now()..deadline, Terms::default())?
-            .ok_or_else(op::unknown)?;
+        let call = self.call(&self.node.routing().map(), Some(&request), Instant::now()..deadline, Terms::default());
+        let call = match call {
+            Ok(call) => call.ok_or_else(op::unknown)?,
+            Err(error) => return Err(confirmed(&self.node, error, deadline).await),
+        };
         let tokens = convert::tokens_of(request.route.and_then(|route| route.tokens));
         let Some(Op::Watch(watch)) = request.op else { return Err(op::unknown()) };
         call.partition.group().until_free().await;
@@ -196,10 +202,8 @@ impl Executor {
         }
         let name = op.keyspace();
         let keyspace = map.keyspace_by_name(name).ok_or_else(|| keyspace_unknown(name))?;
-        let belongs = map.partition(id).is_some_and(|partition| partition.keyspace == keyspace.id);
-        if !belongs {
-            return Err(self.not_here(id));
-        }
+        let in_map = map.partition(id).filter(|partition| partition.keyspace == keyspace.id);
+        let bounds = in_map.ok_or_else(|| self.not_here(id))?.epoch.bounds;
         let rules = Rules::new(keyspace, &self.limits);
         Ok(Some(Call {
             node: &self.node,
@@ -209,6 +213,7 @@ impl Executor {
             leases: &self.leases,
             checked: check.and_then(|check| check.result_for(&partition)),
             partition,
+            in_map: InMap { map_version: map.version(), bounds },
             rules,
             is_etcd: is_etcd_store(&keyspace.name),
             began,
@@ -316,6 +321,24 @@ pub fn keyspace_unknown(name: &str) -> Error {
     Error::new(Reason::KeyspaceUnknown, message).with("keyspace", name).in_field("keyspace")
 }
 
+/// Lets the error of [`keyspace_unknown`] stand only if the current map lacks the keyspace too. Other errors stay as they are.
+#[inline(never)]
+pub(crate) fn confirmed(node: &Node, error: Error, deadline: Instant) -> BoxFuture<'_, Error> {
+    Box::pin(async move {
+        let name =
+            error.metadata.iter().find(|(fact, _)| fact == "keyspace" && error.reason == Reason::KeyspaceUnknown);
+        let Some((_, name)) = name.filter(|(_, name)| !meridian_placement::is_internal(name)) else { return error };
+
+        match meridian_node::confirm_map(node, deadline).await {
+            Ok(()) if node.routing().look().keyspace_by_name(name).is_none() => error,
+            Ok(()) => {
+                Error::new(Reason::LeaderUnknown, format!("{} has only now learnt of keyspace {name:?}", node.id()))
+            }
+            Err(unconfirmed) => unconfirmed,
+        }
+    })
+}
+
 /// The error of an ordinary write to the store of etcd's API.
 pub(crate) fn only_for_etcd() -> Error {
     let message =
@@ -397,7 +420,12 @@ impl Call<'_> {
             return checked.clone();
         }
         let level = ReadLevel::of(options.as_ref())?;
-        let waiting = read_point::wait_for_level(self.node, &self.partition, level, self.deadline);
+        let waiting = async {
+            match read_point::level_at_once(&self.partition, self.in_map, &level) {
+                Some(fresh) => Ok(fresh),
+                None => read_point::wait_for_level(self.node, &self.partition, level, self.deadline).await,
+            }
+        };
         Span::of_part("wait until fresh").run(waiting).await
     }
 

@@ -14,7 +14,7 @@ use super::{
     executor::{self, Executor, alike, is_short_verify, short_range_rows},
 };
 use bytes::Bytes;
-use futures_util::FutureExt as _;
+use futures_util::{FutureExt as _, future::BoxFuture};
 use meridian_base::{
     error::{Error, Outcome, Reason},
     feature::Level,
@@ -103,6 +103,10 @@ impl Caller for Forwarder {
     /// Only waits, because each node is sent new maps without asking for them.
     async fn refresh(&self, than: u64) {
         self.routing().newer_than(than).await;
+    }
+
+    fn confirm_map(&self, deadline: Instant) -> BoxFuture<'_, Result<(), Error>> {
+        meridian_node::confirm_map(&self.executor.node, deadline)
     }
 
     fn reminds(&self) -> bool {

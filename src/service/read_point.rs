@@ -1,9 +1,9 @@
 //! Making a replica fresh enough for a read.
 //!
 //! [`ReadLevel::of`] decides how fresh an answer must be. Here the replica that is to answer reaches that level:
-//! [`wait_for_level`] waits until the replica may read its rows, or says why it cannot be fresh enough in time.
+//! [`wait_for_level`] waits until the replica may read its rows, or says why it cannot be fresh enough in time. Below
+//! `lease`, that begins with [`Partition::check_may_answer`].
 
-use bytes::Bytes;
 use meridian_base::{
     error::{Error, Reason},
     feature::Level,
@@ -12,7 +12,8 @@ use meridian_base::{
     plant::{Bug, planted},
 };
 use meridian_client::{consistency::ReadLevel, token::SessionToken};
-use meridian_node::{Node, Partition, close_time};
+use meridian_node::{Node, OldBounds, Partition, close_time};
+use meridian_placement::Map;
 use meridian_proto::v1;
 use meridian_raft::{LeadershipCheck, ReadIndexError};
 use meridian_telemetry as telemetry;
@@ -21,6 +22,14 @@ use tokio::time::Instant;
 
 /// How often a waiting read checks whether its group has lost its quorum.
 const QUORUM_CHECK: Duration = Duration::from_millis(200);
+
+/// What the map of this node says of a partition.
+#[derive(Clone, Copy)]
+pub(crate) struct InMap {
+    pub(crate) map_version: u64,
+    /// The epoch of its bounds.
+    pub(crate) bounds: u64,
+}
 
 /// The state in which a replica may answer a read.
 #[derive(Clone, Copy, Debug)]
@@ -105,10 +114,11 @@ impl std::fmt::Debug for SharedCheck {
 }
 
 /// The state of the replica, if it may answer at this level without any wait.
-pub(crate) fn level_at_once(partition: &Partition, level: &ReadLevel) -> Option<Freshness> {
+pub(crate) fn level_at_once(partition: &Partition, in_map: InMap, level: &ReadLevel) -> Option<Freshness> {
     let group = partition.group();
     if !matches!(level, ReadLevel::Linearizable | ReadLevel::Lease) {
         group.announce_reader();
+        partition.may_answer_at_once(in_map.bounds).then_some(())?;
     }
     if group.is_busy() {
         return None;
@@ -126,7 +136,10 @@ pub(crate) fn level_at_once(partition: &Partition, level: &ReadLevel) -> Option<
         }
         ReadLevel::Bounded(bound) => (v1::Consistency::Bounded, stated(group.staleness_within(*bound)?)),
         ReadLevel::Session(token) => {
-            index_of_session(partition, token.clone()).ok().filter(|index| group.has_applied(*index))?;
+            let token = SessionToken::decode(token.clone()).ok()?;
+            let is_fresh =
+                token.fits_every_map_of(in_map.map_version) && group.has_applied(index_of_session(partition, &token));
+            is_fresh.then_some(())?;
             (v1::Consistency::Session, Staleness::Unknown)
         }
         ReadLevel::Eventual => (v1::Consistency::Eventual, Staleness::Unknown),
@@ -141,13 +154,55 @@ fn stated(staleness: Duration) -> Staleness {
 }
 
 /// The log index that a replica must have applied for a session.
-fn index_of_session(partition: &Partition, token: Bytes) -> Result<u64, Error> {
-    let seen = SessionToken::decode(token)?.seen(partition.id).filter(|_| !planted(Bug::SessionTokenIgnored));
-    // A replica that has applied nothing has no rows yet, for example because it was added after a split.
-    Ok(seen.map_or(1, |seen| seen.index.max(1)))
+fn index_of_session(partition: &Partition, token: &SessionToken) -> u64 {
+    token.seen(partition.id).filter(|_| !planted(Bug::SessionTokenIgnored)).map_or(0, |seen| seen.index)
 }
 
-/// Waits until the replica may answer at this level.
+/// Checks that the replica may answer, by the current map of this node.
+async fn check_replica(node: &Node, partition: &Partition, old_bounds: OldBounds) -> Result<(), Error> {
+    // The long entry may be the split that the map shows.
+    partition.group().until_free().await;
+
+    let id = partition.id;
+    let merged = || Error::new(Reason::WrongPartition, format!("partition {id} no longer exists")).hint(node.hint(id));
+    partition.check_may_answer(node.routing().look().partition(id).ok_or_else(merged)?, old_bounds)
+}
+
+/// Waits until the replica has all that a session has seen of its keys, in whichever partition they were.
+async fn wait_for_session(
+    node: &Node,
+    partition: &Partition,
+    token: SessionToken,
+    until: Instant,
+) -> Result<(), Error> {
+    // Only such a map shows whether the replica is from before a partition that the session has seen.
+    let is_new_enough = |map: &Map| {
+        let has_epoch = |(id, bounds)| map.partition(id).is_none_or(|known| known.epoch.bounds >= bounds);
+        map.version() >= token.map_version() && token.epochs().all(has_epoch) || planted(Bug::OldBoundsAnswer)
+    };
+    if !is_new_enough(&node.routing().map()) {
+        // A replica with all committed entries knows by itself which keys it has.
+        return wait_for_read_index(node, partition, LeadershipCheck::Quorum, until).await.map_err(|_| {
+            let message = format!("the session has seen a newer map than that of {}; ask another replica", node.id());
+            Error::new(Reason::TooStale, message).with("wanted", token.map_version())
+        });
+    }
+
+    let old_bounds = if token.fits_every_map_of(0) { OldBounds::WithoutQuorum } else { OldBounds::Never };
+    check_replica(node, partition, old_bounds).await?;
+
+    let index = index_of_session(partition, &token);
+    partition.group().wait_applied(index, until).await.map(drop).map_err(|_| {
+        let applied = partition.group().applied().index;
+        let message = format!(
+            "this replica of partition {} has applied {applied}, the session has seen {index}; ask another replica",
+            partition.id
+        );
+        Error::new(Reason::TooStale, message).with("applied", applied).with("wanted", index)
+    })
+}
+
+/// Waits until the replica may answer at this level, if [`level_at_once`] has not sufficed.
 ///
 /// Each wait is boxed, so that reads that do not wait have no state for it.
 pub(crate) async fn wait_for_level(
@@ -156,9 +211,10 @@ pub(crate) async fn wait_for_level(
     level: ReadLevel,
     deadline: Instant,
 ) -> Result<Freshness, Error> {
-    if let Some(fresh) = level_at_once(partition, &level) {
-        return Ok(fresh);
+    if matches!(level, ReadLevel::Bounded(_) | ReadLevel::Eventual | ReadLevel::At(_)) {
+        Box::pin(check_replica(node, partition, OldBounds::WithoutQuorum)).await?;
     }
+
     let group = partition.group();
     let at = if let ReadLevel::At(at) = level { Some(at) } else { None };
     let (level, staleness) = match level {
@@ -184,15 +240,7 @@ pub(crate) async fn wait_for_level(
             (v1::Consistency::Bounded, stated(staleness))
         }
         ReadLevel::Session(token) => {
-            let index = index_of_session(partition, token)?;
-            Box::pin(group.wait_applied(index, halfway_to(deadline))).await.map_err(|_| {
-                let applied = group.applied().index;
-                let message = format!(
-                    "this replica of partition {} has applied {applied}, the session has seen {index}; ask another replica",
-                    partition.id
-                );
-                Error::new(Reason::TooStale, message).with("applied", applied).with("wanted", index)
-            })?;
+            Box::pin(wait_for_session(node, partition, SessionToken::decode(token)?, halfway_to(deadline))).await?;
             (v1::Consistency::Session, Staleness::Unknown)
         }
         ReadLevel::Eventual => (v1::Consistency::Eventual, Staleness::Unknown),

@@ -228,7 +228,8 @@ impl Responder {
             if to == self.node().id() || !is_answered_here(&request) {
                 return self.reply(request).await;
             }
-            let (id, deadline) = (request.id, Instant::now() + self.patience(&request));
+            let id = request.id;
+            let deadline = Instant::now() + self.patience(&request);
             let Some(op) = &request.op else { return reply_of(id, Err(op::unknown())) };
             let answer = if self.node().liveness().may_answer(to) {
                 self.0.router.caller().send(to, Outgoing { route: request.route, op }, deadline).await

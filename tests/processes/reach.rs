@@ -1,10 +1,7 @@
 //! Planned restarts, and nodes that hang.
 
-use super::fleet::{Fleet, PATIENCE, eventually, meridian};
-use meridian::{
-    client::{Client, ErrorKind},
-    proto::v1,
-};
+use super::fleet::{Fleet, meridian};
+use meridian::{client::Client, proto::v1};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
@@ -22,15 +19,8 @@ async fn clients_avoid_a_node_that_hangs() {
     }
     let request = v1::CreateKeyspaceRequest { name: "later".into(), replicas: 3, ..Default::default() };
     after.admin().create_keyspace(request).await.unwrap();
-    // The old client must get the new map from another node. docs/use/errors.md says what it answers until then.
-    eventually(PATIENCE, "a new keyspace in the old client's map", || async {
-        let written = before.keyspace("later").put("k", "v").await;
-        written.map_err(|error| {
-            assert_eq!(error.kind(), ErrorKind::KeyspaceUnknown, "{error}");
-            error.to_string()
-        })
-    })
-    .await;
+    // The old client must get the new map from another node.
+    before.keyspace("later").put("k", "v").await.unwrap();
     assert_eq!(String::from_utf8(fleet.ok(&["kv", "get", "k", "-o", "plain"])).unwrap(), "v\n");
     fleet.resume(0);
     fleet.healthy().await;

@@ -230,6 +230,15 @@ impl Caller for Links {
         }
     }
 
+    /// Takes the newest map of all nodes, where the real client makes a survey.
+    fn confirm_map(&self, _: Instant) -> BoxFuture<'_, Result<(), Error>> {
+        let newest = self.world.map().ok_or_else(|| Error::new(Reason::Unreachable, "no node runs"));
+        Box::pin(async move {
+            self.routing.set_map(newest?);
+            Ok(())
+        })
+    }
+
     fn prefer(&self) -> Option<NodeId> {
         None
     }

@@ -14,6 +14,7 @@
 //! | `room` | small disks and histories in these plans, with their checks |
 //! | `invariants`, `stable`, `verdict` | the checks: at any moment, after the faults, and of the answers to clients |
 //! | `damage` | changes rows, and has the scenarios of checks and repairs |
+//! | `missed_changes` | the scenarios of a node that has missed a split, a merge or a new keyspace |
 //! | `backups` | makes backups and follows changes meanwhile, and compares them with the cluster |
 //! | `shrink`, `artifacts` | make a failing plan smaller, and store it |
 //! | `suite`, `command`, `coverage` | the tests of `cargo test`, the commands below, and what the runs have covered |
@@ -40,6 +41,7 @@ mod faults;
 mod features;
 mod gateways;
 mod invariants;
+mod missed_changes;
 mod plan;
 #[cfg(debug_assertions)]
 mod planted;

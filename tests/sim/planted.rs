@@ -88,7 +88,7 @@ pub(crate) const OF_ETCD: [(Bug, &str); 5] = [
     (Bug::RenewedLeaseEnds, "lease-ended-early"),
 ];
 
-/// The simulation runs no administrative calls. A drill in `tests/drill` detects this bug.
+/// No workload of the simulation judges when administrative calls take effect. A drill in `tests/drill` detects this bug.
 const IN_DRILL: Bug = Bug::ChangeReturnsEarly;
 
 const CUTS: &[&str] = &["isolate", "isolate", "split", "pause", "one-way"];
@@ -166,6 +166,9 @@ fn provocation(bug: Bug) -> Provocation {
         Bug::FreshNotedLate => new(20, &[Levels], &[], very_slow_links, LEVELS),
         Bug::StalenessClaimedZero => new(20, &[Levels], &[], very_slow_links, LEVELS),
         Bug::SessionTokenIgnored => new(10, &[Levels], CUTS, nothing, &["session-went-back"]),
+        Bug::OldBoundsAnswer => new(25, &[Levels], &[], absence, &["session-went-back"]),
+        Bug::EmptyReplicaAnswers => new(15, &[Rows], &[], absence, &["read-without-state"]),
+        Bug::MapOfOneNode => new(5, &[Register], &[], first_node_lost, &["locked-out", "keyspace-denied"]),
         Bug::WriteTokenEarly => new(20, &[Levels], &[], slow_links, &["session-went-back"]),
         Bug::DedupeDisabled => new(5, &[Counter], &[], lost_answers, TWICE),
         Bug::RetryJudgedAgain => {
@@ -326,6 +329,17 @@ fn upgraded_while_calls_wait(plan: &mut Plan) {
 fn bad_endings(plan: &mut Plan) {
     plan.features.endings = true;
     plan.chaos_ms = 3 * CHAOS_MS;
+}
+
+fn absence(plan: &mut Plan) {
+    plan.faults = crate::faults::absences::draw(&mut stream(plan.seed, "absence"), plan.nodes, &plan.workloads);
+    impatient(plan);
+}
+
+fn first_node_lost(plan: &mut Plan) {
+    plan.servers = true;
+    plan.chaos_ms = 1_000;
+    plan.first_node = crate::faults::first_node::FirstNodeLost::of(plan);
 }
 
 fn changed_rows(plan: &mut Plan) {

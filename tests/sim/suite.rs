@@ -7,6 +7,7 @@ use crate::{
     damage, ended,
     etcd::{self, outages as etcd_outages},
     faults::{replica_counts, timings},
+    missed_changes,
     plan::{KINDS, Plan},
     room,
     run::run,
@@ -67,6 +68,7 @@ pub(crate) fn trials() -> Vec<Trial> {
         large::SCENARIOS,
         leaders::SCENARIOS,
         leases::SCENARIOS,
+        missed_changes::SCENARIOS,
         recoveries::SCENARIOS,
         replica_counts::SCENARIOS,
         restarts::SCENARIOS,
@@ -84,6 +86,7 @@ pub(crate) fn trials() -> Vec<Trial> {
             })
         })
         .collect();
+    assert!(TWICE.iter().any(|seed| Plan::of(*seed).servers), "runs with servers must repeat as well");
     for seed in TWICE {
         trials.push(Trial::test(format!("twice::seed_{seed}_gives_the_same_run_byte_for_byte"), move || twice(seed)));
     }

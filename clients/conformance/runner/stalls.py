@@ -5,6 +5,14 @@ import time
 
 #: Clients leave a silent node after a second at the earliest. In seconds.
 STALL = 0.5
+#: The longest pause while a node fails, in seconds. Replacing a frozen leader takes about two.
+PAUSE_MAX = 8
+
+
+def check_pauses(pauses, stalls, config):
+    """The time in which the machine has stood still does not count."""
+    print("longest pauses:", {language: round(seconds, 1) for language, seconds in pauses.items()})
+    assert max(pauses.values()) <= (config.getoption("pause_max") or PAUSE_MAX) + stalls.count * STALL, pauses
 
 
 class Stalls:

@@ -9,19 +9,11 @@ from runner.cluster import PATIENCE, eventually
 from runner.fixtures import connect, each
 from runner.history import SPLITS, Load
 from runner.program import HOUR_MS, result, results
-from runner.stalls import STALL, Stalls
+from runner.stalls import Stalls, check_pauses
 
 FAULTS = {"killed": signal.SIGKILL, "frozen": signal.SIGSTOP, "restarted": signal.SIGTERM}
 #: The kinds of errors with which clients report a cluster that does not answer.
 OUTAGES = ("UNREACHABLE", "DEADLINE_EXCEEDED")
-#: The longest pause while a node fails, in seconds. Replacing a frozen leader takes about two.
-PAUSE_MAX = 8
-
-
-def check_pauses(pauses, stalls, config):
-    """The time in which the machine has stood still does not count."""
-    print("longest pauses:", {language: round(seconds, 1) for language, seconds in pauses.items()})
-    assert max(pauses.values()) <= (config.getoption("pause_max") or PAUSE_MAX) + stalls.count * STALL, pauses
 
 
 @pytest.mark.parametrize("fault", ["killed", "frozen", pytest.param("restarted", marks=pytest.mark.long)])

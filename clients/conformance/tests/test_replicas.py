@@ -105,6 +105,24 @@ def test_a_session_remembers_the_map_of_a_split_partition(read, single, thin):
         assert any(token.startswith(MAP_RECORD, at) for at in range(0, len(token), 50)), program.language
 
 
+def test_a_session_remembers_a_split_and_a_merge_that_its_client_has_missed(single, thin):
+    """Otherwise a node with the map from between them would ask the former child, which lacks all later writes."""
+    programs = connect(thin, single.addresses, single.keyspace())
+    for program in programs:
+        wait_until_named(single, program, KEY, step("get", KEY))
+
+    left = single.run("partition", "split", "--keyspace", programs[0].keyspace, "--at", "m")[0]["partition"]
+    single.run("partition", "merge", left)
+
+    # A client that has fetched the map meanwhile names its version instead.
+    epoch_record = f"01{1 << 62 | left:016x}"
+    for program in programs:
+        program("session", name="s", token="")
+        program("get", key=KEY, session="s")
+        token = program("sessionToken", name="s")
+        assert any(token.startswith((epoch_record, MAP_RECORD), at) for at in range(0, len(token), 50)), token
+
+
 def test_a_write_that_names_a_former_partition_is_applied_once(single, thin):
     for program in thin:
         connect([program], single.addresses, single.keyspace())

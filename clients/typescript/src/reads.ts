@@ -197,10 +197,14 @@ export class Reading {
    * Keeps later reads of the session from being routed by a map from before the partition's last split or merge. For a
    * request that names no partition, the node does that.
    */
-  observeRoute(route: Route | undefined): void {
+  observeRoute(route: Route | undefined, read: types.ReadInfo | undefined): void {
     const { session } = this.given;
-    if (session && route?.namesPartition && route.part!.epoch!.bounds > 1n)
-      session.seeMap(route.part!.table.mapVersion);
+    if (!session || !route?.namesPartition) return;
+    const routed = route.part!.epoch!.bounds;
+    if (routed > 1n) session.seeMap(route.part!.table.mapVersion);
+
+    // After two changes that this client has missed, the keys may have left the partition and come back.
+    if (read?.epoch && read.epoch.bounds >= routed + 2n) session.seeEpoch(read.partition, read.epoch.bounds);
   }
 
   async get(plan: Plan, key: Buffer): Promise<GetReply> {
@@ -215,7 +219,7 @@ export class Reading {
       route.namesPartition = false;
       ({ get } = await this.calls.send(plan, { get: request }, route));
     }
-    this.observeRoute(route);
+    this.observeRoute(route, get!.read);
     this.observe(get!.read);
     return get!;
   }
@@ -249,7 +253,7 @@ export class Reading {
       route.fail();
       ({ count } = await this.calls.send(plan, op, route));
     }
-    this.observeRoute(route);
+    this.observeRoute(route, count!.reads[0]);
     count!.reads.forEach(this.observe);
     return Number(count!.count);
   }

@@ -7,6 +7,8 @@ const INDEX_AT = 9;
 const VERSION_AT = 17;
 /** The record of partition 0 has a version of the map as its log index. */
 const MAP_RECORD = '010000000000000000';
+/** A record whose partition has this bit has an epoch of its bounds as its log index. */
+const EPOCH_MARK = 1n << 62n;
 
 /**
  * Remembers what one user has written and read. Pass it as the option `session` to writes and reads: a read then sees
@@ -40,10 +42,19 @@ export class Session {
 
   /** @internal */
   seeMap(version: bigint): void {
-    if (version <= this.mapVersion) return;
+    if (version > this.mapVersion) this.#see(0n, version);
+  }
+
+  /** @internal */
+  seeEpoch(partition: bigint, bounds: bigint): void {
+    this.#see(partition | EPOCH_MARK, bounds);
+  }
+
+  #see(partition: bigint, index: bigint): void {
     const record = Buffer.alloc(RECORD_BYTES);
-    record.write(MAP_RECORD, 'hex');
-    record.writeBigUInt64BE(version, INDEX_AT);
+    record[0] = 1;
+    record.writeBigUInt64BE(partition, 1);
+    record.writeBigUInt64BE(index, INDEX_AT);
     this.join(record);
   }
 

@@ -48,9 +48,9 @@ impl Router<Arc<RemoteCaller>> {
         if let Some(Ok(part)) = &answer
             && let Some((_, mut reply)) = plain::read_got(part)
             && (reply.found || !consistency::confirms_absent(Some(asked.options)))
+            && self.accept_first_get(&first, &mut reply)
         {
             self.caller().nodes.see_got(&reply);
-            self.accept_first_get(&first, &mut reply);
             return Ok(reply);
         }
         let awaited = Box::pin(async {

@@ -1,25 +1,30 @@
 //! Connects the client library to a cluster, and keeps its map of the cluster up to date.
 //!
 //! The client *follows the map* at one node: `Topology.Watch` sends the whole map, and then each change. If that node
-//! is lost or does not answer, the client follows the map at another one.
+//! is lost, or a [survey] finds a newer map elsewhere, the client follows the map at another one.
 //!
 //! Invariant: no wait depends on a single node. When a node does not answer, the next one is asked.
 
+mod any_node;
 pub(crate) mod first_get;
 pub(crate) mod node_calls;
+mod survey;
 pub(crate) mod unary;
+
+pub(crate) use any_node::{Limits, Repeat};
 
 use super::{
     channel::{
-        self, Channel, ConnectLimit, Connector,
+        ConnectLimit, Connector,
         attempts::{ConnectionErrors, race},
     },
     pipeline::{RECEIVED_BYTES_MAX, is_denied},
     router::{Awaited, Caller, Outgoing, Question},
     routing::Routing,
 };
+use futures_util::future::BoxFuture;
 use meridian_base::{
-    error::{Error, ErrorKind, Outcome, Reason},
+    error::{Error, ErrorKind, Reason},
     key::NodeId,
 };
 use meridian_env as env;
@@ -31,13 +36,13 @@ use meridian_proto::{
 use node_calls::{NodeCalls, RelayNode};
 use parking_lot::Mutex;
 use std::{
-    future::Future,
     sync::{Arc, OnceLock},
     time::Duration,
 };
+use survey::{Reached, Surveys};
 use tokio::{
     sync::Notify,
-    time::{Instant, sleep, sleep_until, timeout_at},
+    time::{Instant, sleep, timeout, timeout_at},
 };
 use tonic::Streaming;
 
@@ -45,28 +50,6 @@ use tonic::Streaming;
 const WATCH_PAUSE_MIN: Duration = Duration::from_millis(20);
 /// Longest pause.
 const WATCH_PAUSE_MAX: Duration = Duration::from_secs(1);
-/// While a request waits for a newer map, the client checks whether the node that sends the map still answers, but no
-/// more often than this.
-const CHECK_EVERY: Duration = Duration::from_millis(500);
-
-/// Whether a call may be made at another node after the connection to the first one was lost. The first node may have
-/// executed it.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Repeat {
-    /// Yes: a second execution does no harm.
-    Always,
-    /// Only if the first node has certainly not executed it.
-    IfNotExecuted,
-}
-
-/// The time that a call at any node has.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Limits {
-    /// The call is not sent, or sent again, from this time on.
-    send_by: Instant,
-    /// The end of the wait for its answer.
-    deadline: Instant,
-}
 
 /// The connections and the map of one client.
 #[derive(Debug)]
@@ -79,8 +62,7 @@ pub struct RemoteCaller {
     kept: unary::KeptChannel,
     contact: Mutex<Contact>,
     contact_changed: Notify,
-    /// A request waits for a newer map. The node that sends the map may be frozen.
-    map_wanted: Notify,
+    surveys: Surveys,
     /// Gets the names of the nodes that have not confirmed a change. Without it, they are logged.
     pub(crate) on_nodes_behind: OnceLock<fn(&str)>,
 }
@@ -101,10 +83,9 @@ struct Contact {
 
 /// The stream of maps from one node.
 struct MapStream {
-    address: String,
+    source: Reached,
     /// The largest message that the node accepts, if it tells.
     message_bytes_max: Option<usize>,
-    channel: Channel,
     updates: Streaming<v1::TopologyUpdate>,
     /// Version of the map in the last update.
     version: u64,
@@ -122,7 +103,7 @@ impl RemoteCaller {
             kept: unary::KeptChannel::default(),
             contact: Mutex::default(),
             contact_changed: Notify::new(),
-            map_wanted: Notify::new(),
+            surveys: Surveys::default(),
             on_nodes_behind: OnceLock::new(),
         })
     }
@@ -172,10 +153,7 @@ impl RemoteCaller {
             match self.find_map(last.as_deref(), limit).await {
                 Ok(stream) => {
                     limit = ConnectLimit::FIRST;
-                    let address = stream.address.clone();
-                    let error = self.follow(stream).await;
-                    tracing::debug!(address, %error, "no longer following the map");
-                    last = Some(address);
+                    last = Some(self.follow(stream).await);
                 }
                 Err(reason) => {
                     limit = limit.after(reason);
@@ -214,8 +192,7 @@ impl RemoteCaller {
         while let Some((address, reached)) = attempts.next().await {
             match reached {
                 Ok(stream) => {
-                    self.nodes.set_relay(RelayNode { address, message_bytes_max: stream.message_bytes_max });
-                    *self.nodes.round_trip.lock() = stream.channel.round_trip();
+                    self.relay_through(&stream);
                     found = Ok(stream);
                     break;
                 }
@@ -255,35 +232,59 @@ impl RemoteCaller {
     /// Opens a stream of maps and takes the first one.
     async fn open_map_stream(&self, address: String, limit: ConnectLimit) -> Result<MapStream, Error> {
         let channel = self.connector.connect_within(&address, limit).await?;
-        let mut client = TopologyClient::new(channel.clone()).max_decoding_message_size(RECEIVED_BYTES_MAX * 4);
+        self.watch_map(Reached { address, channel }).await
+    }
+
+    /// The same on a connection that is open.
+    async fn watch_map(&self, source: Reached) -> Result<MapStream, Error> {
+        let mut client = TopologyClient::new(source.channel.clone()).max_decoding_message_size(RECEIVED_BYTES_MAX * 4);
         let updates =
             client.watch(v1::WatchRequest { parts: true }).await.map_err(|status| proto::error_of(&status))?;
         let told = updates.metadata().get(stream::BYTES_MAX_HEADER);
         let message_bytes_max = told.and_then(|bytes| bytes.to_str().ok()?.parse().ok());
         let updates = updates.into_inner();
-        let mut stream = MapStream { address, message_bytes_max, channel, updates, version: 0, incomplete: None };
+        let mut stream = MapStream { source, message_bytes_max, updates, version: 0, incomplete: None };
         self.take_update(&mut stream).await?;
         Ok(stream)
     }
 
-    /// Takes updates of the map until the stream or its node fails. Returns the reason.
-    async fn follow(&self, mut stream: MapStream) -> Error {
-        let mut answered = Instant::now();
+    /// The node that sends the map also passes on the requests for nodes that this client cannot reach.
+    fn relay_through(&self, MapStream { source, message_bytes_max, .. }: &MapStream) {
+        self.nodes.set_relay(RelayNode { address: source.address.clone(), message_bytes_max: *message_bytes_max });
+        *self.nodes.round_trip.lock() = source.channel.round_trip();
+    }
+
+    /// Takes updates of the map, from this stream or better ones, until one fails. Returns its address.
+    async fn follow(&self, mut stream: MapStream) -> String {
         loop {
-            let check_wanted = async {
-                self.map_wanted.notified().await;
-                sleep_until(answered + CHECK_EVERY).await;
-            };
-            tokio::select! {
+            let source = stream.source.clone();
+            stream = tokio::select! {
                 biased;
-                taken = self.take_update(&mut stream) => if let Err(error) = taken { return error },
-                () = check_wanted => {
-                    if let Err(error) = channel::check(&stream.channel, ConnectLimit::FIRST).await {
-                        return error;
-                    }
+                error = self.take_updates(stream) => {
+                    tracing::debug!(address = source.address, %error, "no longer following the map");
+                    return source.address;
                 }
+                better = self.open_better_stream(&source) => better,
+            };
+            self.relay_through(&stream);
+        }
+    }
+
+    async fn take_updates(&self, mut stream: MapStream) -> Error {
+        loop {
+            if let Err(error) = self.take_update(&mut stream).await {
+                return error;
             }
-            answered = Instant::now();
+        }
+    }
+
+    /// Waits until another node has sent a map that `source` lacks.
+    async fn open_better_stream(&self, source: &Reached) -> MapStream {
+        loop {
+            let better = self.find_better_source(source).await;
+            if let Ok(Ok(stream)) = timeout(2 * ConnectLimit::LONGEST.step(), self.watch_map(better)).await {
+                return stream;
+            }
         }
     }
 
@@ -334,106 +335,6 @@ impl RemoteCaller {
         addresses.extend(known.filter(|address| !self.seeds.contains(address)));
         addresses
     }
-
-    /// Makes a call that any node can answer, at the first node that can be reached. If that node is lost during the
-    /// call, or has not joined the cluster yet, the call is made again at another node, as far as `repeat` allows that.
-    ///
-    /// # Errors
-    /// The error of the node; `DEADLINE_EXCEEDED` if it did not finish in time; `UNREACHABLE` with all causes if no
-    /// node could be reached; `OUTCOME_UNKNOWN` if the call may have been executed and must not be repeated.
-    pub(crate) async fn call_any<T, F>(
-        &self,
-        repeat: Repeat,
-        limits: Limits,
-        call: impl Fn(Channel) -> F,
-    ) -> Result<T, Error>
-    where
-        F: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
-    {
-        let token_changes = self.nodes.token_changes();
-        match self.call_with_token(repeat, limits, &call).await {
-            Err(refusal) if refusal.kind() == ErrorKind::Unauthenticated => {
-                self.nodes.renew_token(token_changes, &refusal, limits.send_by).await?;
-                self.call_with_token(repeat, limits, &call).await
-            }
-            done => done,
-        }
-    }
-
-    /// As [`Self::call_any`], without trying another token.
-    async fn call_with_token<T, F>(
-        &self,
-        repeat: Repeat,
-        limits: Limits,
-        call: &impl Fn(Channel) -> F,
-    ) -> Result<T, Error>
-    where
-        F: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
-    {
-        let Limits { send_by, deadline } = limits;
-        let mut errors = ConnectionErrors::default();
-        let mut limit = ConnectLimit::FIRST;
-        loop {
-            let addresses = self.addresses();
-            let connect = move |address: String| async move { self.connector.connect_within(&address, limit).await };
-            let mut nodes = race(addresses.clone(), ConnectLimit::LONGEST, connect);
-            let mut refusal = None;
-            let mut is_late = false;
-            // A task that wakes late can find a connection although the time is over.
-            while let Ok(Some((address, node))) = timeout_at(send_by, nodes.next()).await
-                && Instant::now() < send_by
-            {
-                let error = match node {
-                    Ok(channel) => {
-                        let late =
-                            |_| Error::new(Reason::DeadlineExceeded, format!("{address} did not answer in time"));
-                        match answer_of(timeout_at(deadline, call(channel)).await.map_err(late)?, repeat) {
-                            Err(error) if is_lost(error.reason) => error,
-                            done => return done,
-                        }
-                    }
-                    Err(error) => {
-                        is_late |= error.reason == Reason::DeadlineExceeded;
-                        error
-                    }
-                };
-                if error.reason == Reason::NotInitialized || is_denied(&error) {
-                    refusal = Some(error);
-                } else {
-                    errors.add(&address, error);
-                }
-            }
-            // A node that did not answer may only be busy: it gets more time.
-            if refusal.is_some() || !is_late || Instant::now() >= send_by {
-                return Err(refusal.unwrap_or_else(|| errors.unreached(&addresses)));
-            }
-            limit = limit.after(Reason::DeadlineExceeded);
-        }
-    }
-}
-
-/// The content of a gRPC answer, or its error.
-fn answer_of<T>(answer: Result<tonic::Response<T>, tonic::Status>, repeat: Repeat) -> Result<T, Error> {
-    let status = match answer {
-        Ok(response) => return Ok(response.into_inner()),
-        Err(status) => status,
-    };
-    // tonic makes a status with a source, of whatever code, when the connection is lost. A status from a node has none.
-    let is_connection_lost = std::error::Error::source(&status).is_some();
-    Err(match repeat {
-        _ if !is_connection_lost => proto::error_of(&status),
-        Repeat::Always => Error::new(Reason::Unreachable, "the connection was lost during the call"),
-        Repeat::IfNotExecuted => {
-            let message = "the connection was lost during the call, and the node may have executed it";
-            let next = "see `meridian partition list` or `meridian keyspace list` before you repeat the command";
-            Error::new(Reason::OutcomeUnknown, message).with("next", next).outcome(Outcome::Unknown)
-        }
-    })
-}
-
-/// Whether another node may answer a call that ended for this reason.
-const fn is_lost(reason: Reason) -> bool {
-    matches!(reason, Reason::Unreachable | Reason::Stopping | Reason::NotInitialized | Reason::ClusterMismatch)
 }
 
 /// Adds a part to an update that comes in parts. Returns the update once it is complete.
@@ -486,8 +387,15 @@ impl Caller for Arc<RemoteCaller> {
     }
 
     async fn refresh(&self, than: u64) {
-        self.map_wanted.notify_one();
-        self.routing.newer_than(than).await;
+        self.wait_for_newer_map(than).await;
+    }
+
+    fn confirm_map(&self, deadline: Instant) -> BoxFuture<'_, Result<(), Error>> {
+        Box::pin(async move { self.wait_for_confirmed_map(deadline).await.map_err(|error| self.explain(error)) })
+    }
+
+    fn doubt_map(&self) {
+        self.surveys.wanted.notify_one();
     }
 
     fn prefer(&self) -> Option<NodeId> {

@@ -9,7 +9,7 @@
 //! replicas 2 and 3 answer `NO_QUORUM` instead, waiting is of little use, and the request fails after half a second.
 
 use super::{
-    partition_request::{Effect, PartitionRequest, Patience, Timing},
+    partition_request::{Effect, PartitionReply, PartitionRequest, Patience, Timing},
     replicas::is_contact_lost,
     slow::lost::Waiting,
 };
@@ -20,7 +20,7 @@ use meridian_base::{
     plant::{Bug, planted},
 };
 use meridian_env as env;
-use meridian_proto::op::Op;
+use meridian_proto::{op::Op, v1};
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::Duration,
@@ -52,6 +52,8 @@ const MAP_CHANGES_MAX: u32 = 3;
 const LOCKED_LEFT_MIN: Duration = Duration::from_millis(400);
 /// A request tries this long to reach the leader itself, before a follower forwards it. A dead leader is replaced by then.
 const FORWARD_AFTER: Duration = Duration::from_secs(1);
+/// A request that has found no replica for this long may have been routed by an old map.
+const STUCK_AFTER: Duration = Duration::from_millis(300);
 
 /// The fact in an error of a coordinator which says that the cause lies in a partition of the transaction, not in the node.
 pub const PARTICIPANT_FACT: &str = "participant";
@@ -84,6 +86,8 @@ pub(super) struct Attempts {
     round: Round,
     /// Its permit to wait for a partition without a quorum.
     pub(super) waiting: Option<Waiting>,
+    /// The answer of an [old replica](super::old_replicas). The request ends with it if this round finds no better one.
+    pub(super) last_resort: Option<Box<PartitionReply>>,
 }
 
 /// One pass over the replicas.
@@ -122,6 +126,7 @@ impl Attempts {
             hopeless_since: None,
             round: Round::new(Instant::now()),
             waiting: None,
+            last_resort: None,
         }
     }
 
@@ -192,6 +197,22 @@ impl Attempts {
 
     pub(super) fn map_may_be_old(&self) -> bool {
         self.round.map_may_be_old
+    }
+
+    /// Whether the request has looked for a replica for so long that its partition may have moved.
+    pub(super) fn is_stuck(&self, now: Instant) -> bool {
+        let has_found_leader = self.is_overloaded() || self.last.as_ref().is_some_and(is_same_everywhere);
+        now >= self.began + STUCK_AFTER && !has_found_leader
+    }
+
+    /// If an eventual read needs a last resort, because members are lost: the nodes that run, and lack its rows.
+    pub(super) fn nodes_for_last_resort(&self, request: &PartitionRequest<'_>) -> Option<Vec<NodeId>> {
+        let options = request.op.options()?;
+        let is_eventual = options.consistency() == v1::Consistency::Eventual && options.at == 0;
+        let is_needed = is_eventual && self.last_resort.is_none() && self.errors.values().any(is_lost);
+
+        let lacks_rows = |error: &Error| matches!(error.reason, Reason::WrongPartition | Reason::TooStale);
+        is_needed.then(|| self.errors.iter().filter(|(_, error)| lacks_rows(error)).map(|(node, _)| *node).collect())
     }
 
     /// Notes that a newer map has come: all replicas may be asked again at once.

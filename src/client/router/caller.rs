@@ -160,6 +160,17 @@ pub trait Caller: Send + Sync + 'static {
     /// had. It may take any time: the router limits the wait itself.
     fn refresh(&self, than: u64) -> impl Future<Output = ()> + Send;
 
+    /// Waits until [`Self::routing`] has the map of a node that is in contact with the placement driver. Only then does the
+    /// router say that a keyspace does not exist.
+    #[doc(hidden)]
+    fn confirm_map(&self, _deadline: Instant) -> BoxFuture<'_, Result<(), Error>> {
+        Box::pin(std::future::ready(Ok(())))
+    }
+
+    /// Begins to look for a newer map, without waiting for it.
+    #[doc(hidden)]
+    fn doubt_map(&self) {}
+
     /// Whether the router repeats requests that a node refused with `OVERLOADED`.
     ///
     /// A server says no: it returns the error to its own client, which waits and repeats the request.

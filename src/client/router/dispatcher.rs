@@ -17,7 +17,8 @@
 use super::{
     attempts::{ATTEMPT_MIN, Attempts, end_of_turn, has_certainly_not_written},
     caller::{Awaited, Caller, Outgoing},
-    map_version,
+    fields::first_read,
+    map_version, old_replicas,
     partition_request::{PartitionReply, PartitionRequest, Timing},
     replicas::{Replicas, outgoing},
     slow::{
@@ -147,7 +148,8 @@ impl<C: Caller> Dispatcher<C> {
             && let Some(answer) = until_reminded(sent.as_mut(), first.began).await
         {
             match self.reply_of(first.to, answer, 1) {
-                Ok(reply) => return Ok(reply),
+                Ok(reply) if outdated_read(&reply, &first.to).is_none() => return Ok(reply),
+                Ok(outdated) => Box::pin(std::future::ready(Ok(op::Reply { id: 0, result: Some(outdated.result) }))),
                 Err(error) => Box::pin(std::future::ready(Err(error))),
             }
         } else {
@@ -236,18 +238,23 @@ impl<C: Caller> Dispatcher<C> {
         let mut result = self.replicas.result_of(from.node, answer)?;
         // A node that forwards has completed the tokens by its own map.
         if !from.is_forwarded {
-            map_version::add_to_tokens(&mut result, from.bounds, from.map_version);
+            map_version::add_to_tokens(&mut result, &from);
         }
         Ok(PartitionReply { partition: from.partition, node: from.node, result, attempts })
     }
 
-    /// Does for the first answer to a get what [`Self::send`] does for any.
-    pub(super) fn accept_get(&self, first: &FirstAttempt, reply: &mut v1::GetReply) {
+    /// Does for the first answer to a get what [`Self::send`] does for any. False: the get has to go on.
+    pub(super) fn accept_get(&self, first: &FirstAttempt, reply: &mut v1::GetReply) -> bool {
+        if let Some(read) = &mut reply.read {
+            if old_replicas::is_outdated(read, &first.to) {
+                return false;
+            }
+            map_version::add_to_read(read, &first.to);
+        }
+
         self.retry_budget.earn();
         self.replicas.note_answer(first.to.node);
-        if let Some(read) = &mut reply.read {
-            map_version::add_to_token(&mut read.session_token, first.to.bounds, first.to.map_version);
-        }
+        true
     }
 
     /// Chooses the node for the first attempt; `None` if the map must be refreshed before, or if no time is left.
@@ -283,7 +290,7 @@ impl<C: Caller> Dispatcher<C> {
             node = self.replicas.choose(partition, timing.serve, &BTreeSet::new())?;
         }
         let end_of_turn = end_of_turn(timing, began, 0, false)?;
-        Some(FirstAttempt { to: destination(map, partition, node), began, end_of_turn })
+        Some(FirstAttempt { to: Destination::of(map, partition, node), began, end_of_turn })
     }
 
     /// Goes on after a first attempt that is slow, has failed or could not be made.
@@ -306,7 +313,8 @@ impl<C: Caller> Dispatcher<C> {
             Err(error) if self.replicas.caller().queues_requests() && attempts.may_end_unsent(request) => {
                 Box::pin(self.end_open_attempts(request, &mut attempts, &mut open, error)).await
             }
-            ended => ended,
+            Err(error) => attempts.last_resort.map(|reply| *reply).ok_or(error),
+            answered => answered,
         }
     }
 
@@ -328,7 +336,8 @@ impl<C: Caller> Dispatcher<C> {
                     attempts.end_turn(request, to.node, why)?;
                 }
                 TurnEnd::Answered(from, answer) => {
-                    match self.reply_of(from, answer, attempts.count()) {
+                    let reply = self.reply_of(from, answer, attempts.count());
+                    match reply.and_then(|reply| unless_outdated(request, attempts, &from, reply)) {
                         Ok(reply) => {
                             if request.needs_quorum() {
                                 self.lost.note_alive(from.partition);
@@ -392,6 +401,10 @@ impl<C: Caller> Dispatcher<C> {
             let (Some(partition), Some(node)) = (partition, node) else {
                 if let Some(partition) = partition {
                     self.note_round(request, attempts, partition.id);
+                    if let Some(nodes) = attempts.nodes_for_last_resort(request) {
+                        let found = old_replicas::ask_ancestors(&self.replicas, request, (&map, partition), &nodes);
+                        attempts.last_resort = Box::pin(found).await.map(Box::new);
+                    }
                 }
                 self.next_round(request, attempts, &map).await?;
                 continue;
@@ -411,7 +424,7 @@ impl<C: Caller> Dispatcher<C> {
                 return Ok((to, until));
             }
             let is_forwarded = self.replicas.caller().may_omit_route() && attempts.should_forward(request, node);
-            let to = Destination { is_forwarded, ..destination(&map, partition, node) };
+            let to = Destination { is_forwarded, ..Destination::of(&map, partition, node) };
             attempts.begin();
             open.add(to, Box::pin(self.attempt(request, to, attempts.count())));
             return Ok((to, until));
@@ -498,7 +511,10 @@ impl<C: Caller> Dispatcher<C> {
         map: &Map,
     ) -> Result<(), Error> {
         let now = Instant::now();
-        if attempts.is_hopeless(request, now) {
+        if attempts.is_stuck(now) {
+            self.replicas.caller().doubt_map();
+        }
+        if attempts.last_resort.is_some() || attempts.is_hopeless(request, now) {
             return Err(attempts.give_up(request));
         }
         let may_retry = || self.replicas.caller().repeats_overloaded() && self.retry_budget.spend();
@@ -518,9 +534,24 @@ impl<C: Caller> Dispatcher<C> {
     }
 }
 
-fn destination(map: &Map, partition: &Partition, node: NodeId) -> Destination {
-    let bounds = partition.epoch.bounds;
-    Destination { partition: partition.id, node, bounds, map_version: map.version(), is_forwarded: false }
+/// Describes the replica of an answer, if the request should go on to a better one.
+#[inline]
+fn outdated_read<'a>(reply: &'a PartitionReply, from: &Destination) -> Option<&'a v1::ReadInfo> {
+    first_read(&reply.result).filter(|read| old_replicas::is_outdated(read, from))
+}
+
+/// Turns an outdated answer into a refusal, and keeps it if it is better than none.
+fn unless_outdated(
+    request: &PartitionRequest<'_>,
+    attempts: &mut Attempts,
+    from: &Destination,
+    reply: PartitionReply,
+) -> Result<PartitionReply, Error> {
+    let Some(read) = outdated_read(&reply, from) else { return Ok(reply) };
+    if old_replicas::may_be_last_resort(read, request) {
+        attempts.last_resort = Some(Box::new(reply));
+    }
+    Err(old_replicas::refusal(from))
 }
 
 /// Says what to do if the release of a node does not know an operation. Other errors stay as they are.

@@ -23,6 +23,19 @@ pub(super) fn for_each_read(result: &mut Answer, change: impl FnMut(&mut v1::Rea
     }
 }
 
+/// Describes the replica that has answered a read of rows.
+#[inline]
+pub(super) fn first_read(result: &Answer) -> Option<&v1::ReadInfo> {
+    match result {
+        Answer::Get(reply) => reply.read.as_ref(),
+        Answer::BatchGet(reply) => reply.items.iter().find_map(|item| item.read.as_ref()),
+        Answer::Scan(v1::ScanReply { reads, changes: None, .. }) | Answer::Count(v1::CountReply { reads, .. }) => {
+            reads.first()
+        }
+        _ => None,
+    }
+}
+
 /// Calls `change` for each [`v1::WriteInfo`] in the answer of a partition.
 pub(super) fn for_each_write(result: &mut Answer, change: impl FnMut(&mut v1::WriteInfo)) {
     match result {

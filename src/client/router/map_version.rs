@@ -9,32 +9,54 @@
 //! session waits until the map here is as new. Tokens of partitions as they were created carry no version, which keeps
 //! them short.
 //!
+//! That version is too low if the partition was split and merged again since. A map from between the two changes would lead to
+//! the child, which lacks all later writes. The token then also names the epoch of the replica that has answered. Nodes refuse
+//! the reads of the session until their maps have it.
+//!
 //! Pure.
 
-use super::fields::{for_each_read, for_each_write};
+use super::{
+    fields::{for_each_read, for_each_write},
+    slow::open_attempts::Destination,
+};
 use crate::token::SessionToken;
 use bytes::Bytes;
 use meridian_base::error::Error;
 use meridian_proto::{op::Answer, v1};
 
 /// The epoch of bounds of a partition that was never split or merged.
-const AS_CREATED: u64 = 1;
+pub(super) const AS_CREATED: u64 = 1;
 
-/// Adds the version of the map to the tokens in an answer, unless the partition has the bounds with which it was
-/// created. `bounds` is the epoch of its bounds.
-pub(super) fn add_to_tokens(result: &mut Answer, bounds: u64, map_version: u64) {
-    if bounds > AS_CREATED {
-        for_each_read(result, |read| add_to_token(&mut read.session_token, bounds, map_version));
-        for_each_write(result, |info| add_to_token(&mut info.session_token, bounds, map_version));
+/// Completes the tokens in the answer to a request that went `to` a partition.
+pub(super) fn add_to_tokens(result: &mut Answer, to: &Destination) {
+    for_each_read(result, |read| add_to_read(read, to));
+    for_each_write(result, |info| {
+        let epoch = info.epoch.filter(|_| info.partition == to.partition.0);
+        add_to_token(&mut info.session_token, epoch, to);
+    });
+}
+
+/// The same for one read.
+#[inline]
+pub(super) fn add_to_read(read: &mut v1::ReadInfo, to: &Destination) {
+    add_to_token(&mut read.session_token, read.epoch, to);
+}
+
+#[inline]
+fn add_to_token(token: &mut Bytes, answered: Option<v1::Epoch>, to: &Destination) {
+    if to.bounds > AS_CREATED {
+        append(token, &SessionToken::of_map(to.map_version));
+    }
+
+    // A key needs two changes to leave a partition and come back.
+    if let Some(epoch) = answered.filter(|epoch| epoch.bounds >= to.bounds + 2) {
+        append(token, &SessionToken::of_epoch(to.partition, epoch.bounds));
     }
 }
 
-/// The same for one token.
-pub(super) fn add_to_token(token: &mut Bytes, bounds: u64, map_version: u64) {
-    if bounds > AS_CREATED {
-        // Two tokens are joined by appending one to the other.
-        *token = [token.as_ref(), &SessionToken::of_map(map_version).encode()].concat().into();
-    }
+/// Joins two tokens.
+fn append(token: &mut Bytes, other: &SessionToken) {
+    *token = [token.as_ref(), &other.encode()].concat().into();
 }
 
 /// The oldest version of the map by which a read with these options may be routed; 0 if any will do.
@@ -50,10 +72,14 @@ pub(super) fn needed_by(options: Option<&v1::ReadOptions>) -> Result<u64, Error>
 mod tests {
     use super::*;
     use crate::token::Seen;
-    use meridian_base::key::PartitionId;
+    use meridian_base::key::{NodeId, PartitionId};
 
     const ID: PartitionId = PartitionId(7);
     const SEEN: Seen = Seen { index: 3, version: 4 };
+
+    fn routed_by(bounds: u64) -> Destination {
+        Destination { partition: ID, node: NodeId(1), bounds, map_version: 41, is_forwarded: false }
+    }
 
     fn answer() -> Answer {
         let token = SessionToken::of(ID, SEEN).encode();
@@ -72,7 +98,7 @@ mod tests {
     fn the_token_of_a_transaction_needs_the_map_as_well() {
         let info = Some(v1::WriteInfo { session_token: SessionToken::of(ID, SEEN).encode(), ..Default::default() });
         let mut result = Answer::Transact(Box::new(v1::TransactReply { info, ..Default::default() }));
-        add_to_tokens(&mut result, AS_CREATED + 1, 41);
+        add_to_tokens(&mut result, &routed_by(AS_CREATED + 1));
         let Answer::Transact(reply) = result else { unreachable!() };
         assert_eq!(SessionToken::decode(reply.info.unwrap().session_token).unwrap().map_version(), 41);
     }
@@ -80,7 +106,7 @@ mod tests {
     #[test]
     fn a_token_of_a_partition_that_was_split_needs_a_map_that_knows_it() {
         let mut result = answer();
-        add_to_tokens(&mut result, AS_CREATED + 1, 41);
+        add_to_tokens(&mut result, &routed_by(AS_CREATED + 1));
         let token = token_of(&result);
         assert_eq!(SessionToken::decode(token.clone()).unwrap().seen(ID), Some(SEEN));
         let consistency = v1::Consistency::Session as i32;
@@ -95,7 +121,7 @@ mod tests {
     fn a_token_of_a_partition_as_created_stays_as_it_is() {
         let mut result = answer();
         let before = token_of(&result);
-        add_to_tokens(&mut result, AS_CREATED, 41);
+        add_to_tokens(&mut result, &routed_by(AS_CREATED));
         assert_eq!(token_of(&result), before);
     }
 }

@@ -34,6 +34,7 @@ mod distances;
 mod fake_cluster;
 mod fields;
 mod map_version;
+mod old_replicas;
 mod partition_client;
 mod partition_request;
 mod ranges;
@@ -81,7 +82,7 @@ use meridian_proto::{
     v1,
 };
 use std::{fmt, sync::Arc};
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep_until};
 
 /// Executes requests of the API by asking the nodes that can serve them. Cheap to clone; clones share their knowledge
 /// of the cluster.
@@ -224,35 +225,53 @@ impl<C: Caller> Router<C> {
         join_all(writes.iter_mut().map(|(_, write)| self.write_row(write, deadline))).await;
     }
 
-    /// Finds a keyspace by its name. If the map has none, waits a little for a newer map.
+    /// Finds a keyspace by its name. If the map has none, makes sure that the map is current.
     async fn keyspace(&self, name: &str, deadline: Instant) -> Result<KeyspaceInfo, Error> {
         let name = query::keyspace_name(name);
         match self.find_keyspace(name) {
             (Some(keyspace), _) => Ok(keyspace),
-            (None, version) => Box::pin(self.keyspace_in_newer_map(name, version, deadline)).await,
+            (None, _) => Box::pin(self.keyspace_in_newer_map(name, deadline)).await,
         }
     }
 
-    async fn keyspace_in_newer_map(&self, name: &str, version: u64, deadline: Instant) -> Result<KeyspaceInfo, Error> {
-        let until = deadline.min(Instant::now() + REFRESH_MAX);
-        let mut searched = version;
-        // The map that comes next may still be older than the keyspace.
-        let (found, version) = loop {
-            self.partitions.refresh_map(searched, until).await;
-            let (found, version) = self.find_keyspace(name);
-            if found.is_some() || version <= searched || Instant::now() >= until {
-                break (found, version);
+    async fn keyspace_in_newer_map(&self, name: &str, deadline: Instant) -> Result<KeyspaceInfo, Error> {
+        let absence = async {
+            // A keyspace that is just being created gets this time, whatever the current map says.
+            let until = deadline.min(Instant::now() + REFRESH_MAX);
+            if self.routing().map().version() == 0 {
+                sleep_until(until).await;
             }
-            searched = version;
-        };
-        found.ok_or_else(|| {
-            if version == 0 {
+            if self.routing().map().version() == 0 {
                 let message =
                     "the cluster has not been formed yet; `meridian cluster status` says what its nodes wait for";
                 return Error::new(Reason::NotInitialized, message);
             }
+
+            if let Err(unconfirmed) = self.caller().confirm_map(deadline).await {
+                return unconfirmed.with("keyspace", name);
+            }
+            sleep_until(until).await;
             Error::new(Reason::KeyspaceUnknown, format!("there is no keyspace \"{name}\"")).in_field("keyspace")
-        })
+        };
+
+        tokio::select! {
+            biased;
+            Some(keyspace) = self.until_in_map(name) => Ok(keyspace),
+            error = absence => self.find_keyspace(name).0.ok_or(error),
+        }
+    }
+
+    /// Waits for newer maps until one has the keyspace. `None` if the caller can get no newer one.
+    async fn until_in_map(&self, name: &str) -> Option<KeyspaceInfo> {
+        let mut searched = None;
+        loop {
+            let (found, version) = self.find_keyspace(name);
+            if found.is_some() || searched == Some(version) {
+                return found;
+            }
+            searched = Some(version);
+            self.caller().refresh(version).await;
+        }
     }
 
     /// The keyspace, and the version of the map that was searched.

@@ -79,9 +79,9 @@ impl<C: Caller> Router<C> {
         )
     }
 
-    /// Ends such a get with its first answer.
-    pub(crate) fn accept_first_get(&self, first: &FirstAttempt, reply: &mut v1::GetReply) {
-        self.partitions().dispatcher.accept_get(first, reply);
+    /// Ends such a get with its first answer. False: it has to go on.
+    pub(crate) fn accept_first_get(&self, first: &FirstAttempt, reply: &mut v1::GetReply) -> bool {
+        self.partitions().dispatcher.accept_get(first, reply)
     }
 
     /// Goes on with such a get that is slow, or has any other answer. Spends `op`.

@@ -14,7 +14,6 @@
 //! the same order, so they come to the same state and the same replies.
 
 use super::Store;
-use crate::bounds::NotOwned;
 use crate::checks::Failed;
 use crate::codec::copy_span;
 use crate::command::{Entry, Op, Transaction, Write};
@@ -146,7 +145,7 @@ impl Store {
                 // A part must begin where the request says: its repetition is recognized by that.
                 let begins = tokens.zip(owned).is_none_or(|(asked, owned)| asked.first == owned.first);
                 if !begins && write.session.is_some_and(|session| session.is_part) {
-                    return Err(NotOwned { key: None, owned: bounds.span().clone() }.into());
+                    return Err(bounds.not_owned(None).into());
                 }
             }
             Op::Transaction(transaction) => {

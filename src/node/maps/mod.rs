@@ -1,5 +1,6 @@
 //! How the map gets from the placement driver to each node. [`crate::follow_map`] acts on it.
 
+pub(crate) mod confirm;
 pub(crate) mod copies;
 pub(crate) mod fence;
 pub(crate) mod offer;

@@ -23,6 +23,7 @@ mod gauges;
 pub(crate) mod lock_queues;
 pub(crate) mod proposer;
 mod queue;
+pub(crate) mod read_rule;
 pub(crate) mod reservations;
 mod room;
 pub(crate) mod traffic;
@@ -50,7 +51,10 @@ use parking_lot::Mutex;
 use proposer::Proposer;
 use queue::WriteQueue;
 use reservations::Reservations;
-use std::sync::{Arc, atomic::AtomicBool};
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, AtomicU64},
+};
 use tokio::{sync::oneshot, time::Instant};
 use traffic::TrafficCounters;
 
@@ -110,6 +114,8 @@ pub struct Partition {
     context: PartitionContext,
     counters: TrafficCounters,
     last_gauges: Mutex<Gauges>,
+    /// The replica has reached at least this epoch of its bounds.
+    known_epoch: AtomicU64,
     /// A machine that is restored from a snapshot keeps these two.
     watchers: Arc<Watchers>,
     lock_waits: Arc<LockWaits>,
@@ -170,6 +176,7 @@ impl Partition {
     ) -> Arc<Self> {
         let gauges = group.read(|machine, _| Gauges::of(machine.store()));
         let watchers = group.read(|machine, _| Arc::clone(machine.watchers()));
+        let known_epoch = group.read(|machine, _| machine.store().epoch()).into();
         let lock_waits = group.read(|machine, _| Arc::clone(machine.lock_waits()));
         context.time.begin_after(gauges.last_version);
         let admission = context.admission.for_partition(id);
@@ -193,6 +200,7 @@ impl Partition {
             context,
             counters,
             last_gauges: Mutex::new(gauges),
+            known_epoch,
             watchers,
             lock_waits,
             reservations,

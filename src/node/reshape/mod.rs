@@ -2,5 +2,6 @@
 
 pub(crate) mod children;
 pub(crate) mod merge;
+pub(crate) mod missed_splits;
 pub(crate) mod recovery;
 pub(crate) mod split;

@@ -4,8 +4,8 @@
 //! nodes can run at different speeds, and differ a little. So a violation is only reported if more than a part of the
 //! duration was left (`sure_ns`).
 //!
-//! A lease that nobody renews can last longer while its partition has no leader. So only the reads of the final phase
-//! show whether a row stays too long.
+//! A lease that nobody renews lasts longer with each election and each stall of its leader. So only the reads of the final phase
+//! show whether a row stays too long, and only if the cluster has worked long enough without a break.
 
 use super::{
     CheckResult, Findings,
@@ -13,11 +13,15 @@ use super::{
 };
 use crate::history::Phase;
 use serde_json::Value as Json;
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, ops::Range};
 
 const MS: u64 = 1_000_000;
 /// A row that is read this long after the last attempt to renew its lease, and after its duration, stays too long.
 const LATE_NS: u64 = 30_000 * MS;
+/// An operation that takes this long shows a stall.
+const STALL_NS: u64 = 1_000 * MS;
+/// After an election or a stall, holders get time to renew. The rows of overdue leases are removed within this time.
+const GRACE_NS: u64 = 3_000 * MS;
 
 /// How long a lease with this duration lasts even if the clocks of the nodes are wrong by as much as the tests make them.
 const fn sure_ns(ttl_ms: u64) -> u64 {
@@ -44,8 +48,9 @@ pub fn check(history: &History<'_>) -> CheckResult {
             keys.entry(key).or_default().push(op);
         }
     }
+    let calm = calm_times(history);
     for (key, ops) in keys {
-        check_key(key, &ops, &mut findings);
+        check_key(key, &ops, &calm, &mut findings);
     }
     let is_refused = |op: &&Op<'_>| {
         let error = op.completion.and_then(|done| done.error.as_ref());
@@ -55,7 +60,30 @@ pub fn check(history: &History<'_>) -> CheckResult {
     findings.result("leases", &["answers while the lease was sure to last", "refused before an upgrade"])
 }
 
-fn check_key(key: &str, ops: &[&Op<'_>], findings: &mut Findings) {
+/// The times in which leases can end: no operation has failed or stalled for [`GRACE_NS`].
+fn calm_times(history: &History<'_>) -> Vec<Range<u64>> {
+    let mut calm = Vec::new();
+    let mut since = 0;
+    for op in &history.ops {
+        let end = op.completion.map_or_else(|| op.call(), |done| done.time);
+        if op.outcome() != Outcome::Ok || end.saturating_sub(op.call()) >= STALL_NS {
+            calm.extend((since < op.call()).then(|| since..op.call()));
+            since = since.max(end.saturating_add(GRACE_NS));
+        }
+    }
+
+    calm.push(since..u64::MAX);
+    calm
+}
+
+/// Whether a lease with this duration must have ended in a time without renewals.
+fn is_overdue(unrenewed: Range<u64>, ttl_ms: u64, calm: &[Range<u64>]) -> bool {
+    let overlap = |time: &Range<u64>| time.end.min(unrenewed.end).saturating_sub(time.start.max(unrenewed.start));
+    unrenewed.end.saturating_sub(unrenewed.start) > ttl_ms * MS + LATE_NS
+        && calm.iter().map(overlap).sum::<u64>() > ttl_ms * MS
+}
+
+fn check_key(key: &str, ops: &[&Op<'_>], calm: &[Range<u64>], findings: &mut Findings) {
     let written = ops.iter().find(|op| op.f() == "write" && op.outcome() == Outcome::Ok);
     let last_attempt = ops.iter().filter(|op| matches!(op.f(), "lease" | "write"));
     let last_attempt =
@@ -85,10 +113,7 @@ fn check_key(key: &str, ops: &[&Op<'_>], findings: &mut Findings) {
                     findings.violation("row-ended-early", Some(key), what, &[written.invoke, renewal.invoke, done]);
                 }
             }
-            "read"
-                if op.invoke.phase == Phase::Final
-                    && op.call() > last_attempt.saturating_add(ttl_ms * MS + LATE_NS) =>
-            {
+            "read" if op.invoke.phase == Phase::Final && is_overdue(last_attempt..op.call(), ttl_ms, calm) => {
                 findings.count("reads long after the end of the lease", 1);
                 if !done.value.is_null() {
                     let what = "the row stays although its lease was given up long ago".to_owned();

@@ -39,6 +39,12 @@ impl<M: Machine> Group<M> {
         self.0.cell.applied_index.applied() >= index
     }
 
+    /// Whether this replica has reached the state in which it became a member of its group.
+    #[must_use]
+    pub fn has_first_state(&self) -> bool {
+        self.0.cell.applied_index.has_joined.load(Ordering::Acquire) && self.has_applied(1)
+    }
+
     /// Waits until this replica has every write that was acknowledged more than `bound` before this call. Returns an
     /// upper limit of its staleness: it has every write that was acknowledged longer ago than that. The result is right
     /// even if this node's clock is slow by a fifth.

@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use std::{
     any::Any,
     collections::BTreeMap,
-    sync::atomic::{AtomicU64, Ordering},
+    sync::atomic::{AtomicBool, AtomicU64, Ordering},
 };
 use tokio::{
     sync::oneshot,
@@ -241,7 +241,7 @@ pub(crate) trait AnyMachine: Send + Sync + 'static {
 impl<M: Machine> MachineCell<M> {
     /// A cell with `machine`, which has applied everything up to `applied`.
     pub(crate) fn new(machine: M, applied: LogPosition) -> Self {
-        let applied_index = AppliedIndex { applied: applied.index.into(), waiters: Mutex::default() };
+        let applied_index = AppliedIndex { applied: applied.index.into(), ..AppliedIndex::default() };
         Self { state: StateLock::new(State { machine, applied, generation: 0 }), applied_index }
     }
 
@@ -402,6 +402,8 @@ impl<M: Machine> AnyMachine for MachineCell<M> {
 #[derive(Default)]
 pub(crate) struct AppliedIndex {
     applied: AtomicU64,
+    /// Whether an applied entry or snapshot has named this replica as a member.
+    pub(crate) has_joined: AtomicBool,
     waiters: Mutex<Waiters>,
 }
 

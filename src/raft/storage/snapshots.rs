@@ -100,7 +100,7 @@ pub(crate) type DamagedSnapshots = Arc<parking_lot::Mutex<BTreeMap<PartitionId, 
 /// Stores the snapshots of one replica, and counts how much the log has grown since the last one.
 pub(crate) struct ReplicaSnapshots {
     group: PartitionId,
-    replica: ReplicaId,
+    pub(super) replica: ReplicaId,
     store: Arc<dyn SnapshotStore>,
     /// Held while the stored snapshot is replaced.
     pub(super) replacing: Mutex<()>,

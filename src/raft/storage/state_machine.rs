@@ -26,7 +26,7 @@ use openraft::{
 use std::{
     io,
     panic::{AssertUnwindSafe, catch_unwind},
-    sync::Arc,
+    sync::{Arc, atomic::Ordering},
 };
 use tokio::sync::oneshot;
 
@@ -61,7 +61,18 @@ impl StateMachine {
     ) -> (Self, oneshot::Receiver<()>) {
         let (alive, gone) = oneshot::channel();
         let SnapshotMeta { last_log_id: applied, last_membership: membership } = begun;
-        (Self { cell, snapshots, log, applied, membership, _alive: alive }, gone)
+        let machine = Self { cell, snapshots, log, applied, membership, _alive: alive };
+        machine.note_joining();
+        (machine, gone)
+    }
+
+    /// To be called when readers can see all that `self.membership` stands for.
+    fn note_joining(&self) {
+        let has_joined = &self.cell.applied_index().has_joined;
+        let is_member = || self.membership.membership().get_node(&self.snapshots.replica.0).is_some();
+        if !has_joined.load(Ordering::Relaxed) && is_member() {
+            has_joined.store(true, Ordering::Release);
+        }
     }
 
     fn item(&mut self, (entry, responder): EntryResponder<Types>) -> EntryToApply {
@@ -93,6 +104,7 @@ impl StateMachine {
         if let Some(applied) = self.applied {
             self.log.evict_applied(applied.index);
         }
+        self.note_joining();
         self.snapshots.grow(growth);
         Ok(())
     }
@@ -141,6 +153,7 @@ impl RaftStateMachine<Types> for StateMachine {
         self.snapshots.install(&*self.cell, meta, content).await?;
         self.applied = meta.last_log_id;
         self.membership = meta.last_membership.clone();
+        self.note_joining();
         Ok(())
     }
 

@@ -5,7 +5,7 @@
 
 use crate::{
     Process,
-    topology::{keyspace_to_pb, visible},
+    topology::{find_keyspace, keyspace_to_pb},
 };
 use meridian_base::words::counted;
 use meridian_base::{error::Error, feature::Level};
@@ -36,8 +36,7 @@ pub(crate) async fn alter(
         return Err(Error::field("history_ms", "the longest history is one day: make backups to go further back"));
     }
     node.feature_level().require(Level::THIRD, "the history of a keyspace")?;
-    let found = node.routing().map().keyspace_by_name(&name).filter(|keyspace| !keyspace.is_internal()).cloned();
-    let keyspace = found.ok_or_else(|| keyspace_unknown(&name))?;
+    let (_, keyspace) = find_keyspace(node, &name).await?;
     node.driver().execute(&Command::SetHistory { keyspace: keyspace.id, history_ms }, deadline).await?;
     let until = deadline.min(Instant::now() + IN_EFFECT_MAX);
     map_where(node, until, |map| map.history_ms(keyspace.id) == history_ms).await;
@@ -58,8 +57,7 @@ pub(crate) async fn set_replicas(
     deadline: Instant,
 ) -> Result<v1::SetReplicasReply, Error> {
     node.feature_level().require(Level::FOURTH, "changing the replicas of a keyspace")?;
-    // Another node may have created it a moment ago.
-    let before = visible(&*map_where(node, deadline, |map| map.keyspace_by_name(name).is_some()).await, name)?.clone();
+    let (_, before) = find_keyspace(node, name).await?;
     let reply = node.driver().execute(&Command::SetReplicas { keyspace: before.id, replicas }, deadline).await?;
     if let Reply::KeyspaceDropped { .. } = reply {
         return Err(keyspace_unknown(name));
@@ -84,9 +82,7 @@ pub(crate) async fn set_leader_zones(
     deadline: Instant,
 ) -> Result<v1::SetLeaderZonesReply, Error> {
     check_leader_zones(node, zones)?;
-    // Another node may have created it a moment ago.
-    let keyspace =
-        visible(&*map_where(node, deadline, |map| map.keyspace_by_name(name).is_some()).await, name)?.clone();
+    let (_, keyspace) = find_keyspace(node, name).await?;
     let id = keyspace.id;
     let command = Command::SetLeaderZones { keyspace: id, zones: zones.to_vec() };
     if let Reply::KeyspaceDropped { .. } = node.driver().execute(&command, deadline).await? {

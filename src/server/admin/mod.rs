@@ -27,7 +27,7 @@ use super::{
     effect::Ending,
     quotas, respond,
     rows::kv,
-    topology::{keyspace_to_pb, node_to_pb, partitions::check_whole, visible, visible_keyspaces},
+    topology::{find_keyspace, keyspace_to_pb, node_to_pb, partitions::check_whole, update_map, visible_keyspaces},
 };
 use meridian_base::{
     error::Error,
@@ -57,6 +57,13 @@ pub(crate) struct AdminService(pub(crate) Arc<Process>);
 impl AdminService {
     fn node(&self) -> Result<Arc<Node>, Error> {
         Ok(Arc::clone(self.0.running()?.responder.node()))
+    }
+
+    /// The node, for a list of what the map has. Without contact, it lists what it knows: operators need that in an outage.
+    async fn updated_node(&self) -> Result<Arc<Node>, Error> {
+        let node = self.node()?;
+        update_map(&node).await;
+        Ok(node)
     }
 
     /// Describes another node, with its name.
@@ -116,8 +123,8 @@ impl AdminService {
         }
     }
 
-    fn nodes(&self) -> Result<v1::ListNodesReply, Error> {
-        let node = self.node()?;
+    async fn nodes(&self) -> Result<v1::ListNodesReply, Error> {
+        let node = self.updated_node().await?;
         let map = node.routing().map();
         let mut replicas = BTreeMap::<NodeId, u64>::new();
         for partition in map.partition_table().values().filter(|partition| partition.id != DRIVER) {
@@ -146,8 +153,8 @@ impl AdminService {
         keyspace.map_or_else(|| "an unknown partition".to_owned(), |keyspace| keyspace.name.clone())
     }
 
-    fn keyspaces(&self, sender: &Sender) -> Result<v1::ListKeyspacesReply, Error> {
-        let node = self.node()?;
+    async fn keyspaces(&self, sender: &Sender) -> Result<v1::ListKeyspacesReply, Error> {
+        let node = self.updated_node().await?;
         let map = node.routing().map();
         let mut keyspaces: Vec<_> =
             visible_keyspaces(&map, sender).map(|keyspace| keyspace_to_pb(keyspace, &map)).collect();
@@ -161,9 +168,8 @@ impl AdminService {
 
     async fn keyspace(&self, name: &str) -> Result<v1::GetKeyspaceReply, Error> {
         let node = self.node()?;
-        let map = node.routing().map();
-        let keyspace = visible(&map, name)?;
-        check_whole(explain::keyspace(&node, &map, keyspace).await)
+        let (map, keyspace) = find_keyspace(&node, name).await?;
+        check_whole(explain::keyspace(&node, &map, &keyspace).await)
     }
 }
 
@@ -195,7 +201,7 @@ impl AdminService {
         &self,
         _request: Request<v1::ListNodesRequest>,
     ) -> Result<Response<v1::ListNodesReply>, Status> {
-        respond(self.nodes())
+        respond(self.nodes().await)
     }
 
     async fn set_node_standing(
@@ -266,7 +272,7 @@ impl AdminService {
         &self,
         request: Request<v1::ListKeyspacesRequest>,
     ) -> Result<Response<v1::ListKeyspacesReply>, Status> {
-        respond(self.keyspaces(&Sender::of(&request)))
+        respond(self.keyspaces(&Sender::of(&request)).await)
     }
 
     async fn get_keyspace(

@@ -9,7 +9,7 @@
 //! | merge of two partitions | one of them is part of the other already, and the answer says so |
 //! | split without a key, merge without a second partition | each one asks for another split or merge, so the client library does not repeat it |
 
-use crate::{process::finished::PastChanges, topology::visible};
+use crate::{process::finished::PastChanges, topology::find_keyspace};
 use bytes::Bytes;
 use meridian_base::{
     error::Error,
@@ -27,9 +27,8 @@ pub(crate) async fn split(
     request: v1::SplitPartitionRequest,
     deadline: Instant,
 ) -> Result<v1::SplitPartitionReply, Error> {
-    let map = node.routing().map();
     let name = query::keyspace_name(&request.keyspace);
-    let keyspace = visible(&map, name)?;
+    let (map, keyspace) = find_keyspace(node, name).await?;
     let at = (!request.at.is_empty()).then(|| position(keyspace.layout, &request.at));
     if let Some(done) = at.as_ref().and_then(|at| boundary_at(&map, keyspace.id, at))
         && [0, done.partition].contains(&request.partition)

@@ -13,38 +13,48 @@ use meridian_client::{
     query,
     routing::{Leader, Leaders, Routing},
 };
-use meridian_node::Node;
+use meridian_node::{Node, confirm_map};
 use meridian_placement::{self as placement, Map, Standing};
-use meridian_proto::{status_of, stream::BYTES_MAX_HEADER, v1};
+use meridian_proto::{
+    status_of,
+    stream::{BYTES_MAX_HEADER, MAP_CONFIRMED_HEADER, MAP_VERSION_HEADER},
+    v1,
+};
 use meridian_service::{convert::Rules, executor::keyspace_unknown};
 use partitions::PART_BYTES_MAX;
-use std::{collections::BTreeSet, pin::Pin, sync::Arc};
-use tonic::{Request, Response, Status};
+use std::{collections::BTreeSet, pin::Pin, sync::Arc, time::Duration};
+use tokio::time::Instant;
+use tonic::{Request, Response, Status, metadata::MetadataValue};
 use v1::topology_server::Topology;
 
 /// Most addresses in an answer to `ListEndpoints`.
 const ENDPOINTS_MAX: usize = 8;
+/// Most time for a confirmation of the map. Only on very long links does it not end earlier by itself.
+const CONFIRM_MAX: Duration = Duration::from_secs(4);
 
 /// The service.
 #[derive(Clone)]
 pub(crate) struct TopologyService(pub(crate) Arc<Process>);
 
 impl TopologyService {
-    fn partitions(
+    async fn partitions(
         &self,
         sender: &Sender,
         request: v1::ListPartitionsRequest,
     ) -> Result<v1::ListPartitionsReply, Error> {
         let running = self.0.running()?;
         let routing = running.responder.node().routing();
-        let map = routing.map();
         let v1::ListPartitionsRequest { keyspace: name, page_partitions, page_token } = request;
-        let keyspaces: Vec<&placement::Keyspace> = if name.is_empty() {
-            visible_keyspaces(&map, sender).collect()
+        let (map, keyspaces) = if name.is_empty() {
+            let map = routing.map();
+            let all = visible_keyspaces(&map, sender).cloned().collect();
+            (map, all)
         } else {
             self.0.check_sees(sender, &name)?;
-            vec![visible(&map, &name)?]
+            let (map, keyspace) = find_keyspace(running.responder.node(), &name).await?;
+            (map, vec![keyspace])
         };
+
         let partitions =
             keyspaces.iter().flat_map(|keyspace| map.partitions_of(keyspace.id)).map(|p| partition_to_pb(p, routing));
         let reply = v1::ListPartitionsReply {
@@ -55,24 +65,23 @@ impl TopologyService {
         partitions::list(reply, partitions, page_partitions, &page_token)
     }
 
-    fn partition_of_key(&self, sender: &Sender, request: v1::LocateRequest) -> Result<v1::LocateReply, Error> {
+    async fn partition_of_key(&self, sender: &Sender, request: v1::LocateRequest) -> Result<v1::LocateReply, Error> {
         self.0.check_sees(sender, query::keyspace_name(&request.keyspace))?;
         let running = self.0.running()?;
         let routing = running.responder.node().routing();
-        let map = routing.map();
-        let keyspace = visible(&map, query::keyspace_name(&request.keyspace))?;
-        let key = Rules::new(keyspace, running.responder.limits()).key(request.key)?;
+        let (map, keyspace) = find_keyspace(running.responder.node(), query::keyspace_name(&request.keyspace)).await?;
+        let key = Rules::new(&keyspace, running.responder.limits()).key(request.key)?;
         let partition = map.locate(keyspace.id, &key::position(keyspace.layout, &key));
         Ok(v1::LocateReply { partition: partition.map(|partition| partition_to_pb(partition, routing)) })
     }
 
-    fn leaders(&self, sender: &Sender, request: &v1::ListLeadersRequest) -> Result<v1::ListLeadersReply, Error> {
+    async fn leaders(&self, sender: &Sender, request: &v1::ListLeadersRequest) -> Result<v1::ListLeadersReply, Error> {
         let name = query::keyspace_name(&request.keyspace);
         self.0.check_sees(sender, name)?;
         let running = self.0.running()?;
         let here = running.responder.node();
-        let map = here.routing().map();
-        Ok(leaders::of_keyspace(here, &map, visible(&map, name)?))
+        let (map, keyspace) = find_keyspace(here, name).await?;
+        Ok(leaders::of_keyspace(here, &map, &keyspace))
     }
 
     fn endpoints(&self) -> Result<v1::ListEndpointsReply, Error> {
@@ -104,25 +113,34 @@ impl TopologyService {
         &self,
         request: Request<v1::ListPartitionsRequest>,
     ) -> Result<Response<v1::ListPartitionsReply>, Status> {
-        respond(self.partitions(&Sender::of(&request), request.into_inner()))
+        respond(self.partitions(&Sender::of(&request), request.into_inner()).await)
     }
 
     async fn locate(&self, request: Request<v1::LocateRequest>) -> Result<Response<v1::LocateReply>, Status> {
-        respond(self.partition_of_key(&Sender::of(&request), request.into_inner()))
+        respond(self.partition_of_key(&Sender::of(&request), request.into_inner()).await)
     }
 
     async fn list_endpoints(
         &self,
-        _: Request<v1::ListEndpointsRequest>,
+        request: Request<v1::ListEndpointsRequest>,
     ) -> Result<Response<v1::ListEndpointsReply>, Status> {
-        respond(self.endpoints())
+        let mut answer = respond(self.endpoints())?;
+        if request.metadata().contains_key(MAP_CONFIRMED_HEADER) {
+            let running = self.0.running().map_err(|error| status_of(&error))?;
+            let node = running.responder.node();
+            let is_confirmed = if update_map(node).await { "true" } else { "false" };
+
+            answer.metadata_mut().insert(MAP_CONFIRMED_HEADER, MetadataValue::from_static(is_confirmed));
+            answer.metadata_mut().insert(MAP_VERSION_HEADER, node.routing().look().version().into());
+        }
+        Ok(answer)
     }
 
     async fn list_leaders(
         &self,
         request: Request<v1::ListLeadersRequest>,
     ) -> Result<Response<v1::ListLeadersReply>, Status> {
-        respond(self.leaders(&Sender::of(&request), request.get_ref()))
+        respond(self.leaders(&Sender::of(&request), request.get_ref()).await)
     }
 
     async fn watch(&self, request: Request<v1::WatchRequest>) -> Result<Response<WatchStream>, Status> {
@@ -281,9 +299,21 @@ pub(super) fn visible_keyspaces<'a>(map: &'a Map, sender: &Sender) -> impl Itera
     map.keyspaces().values().filter(|keyspace| !keyspace.is_internal() && sender.sees(&keyspace.name))
 }
 
-/// The keyspace with this name, unless it is internal.
-pub(crate) fn visible<'a>(map: &'a Map, name: &str) -> Result<&'a placement::Keyspace, Error> {
-    map.keyspace_by_name(name).filter(|keyspace| !keyspace.is_internal()).ok_or_else(|| keyspace_unknown(name))
+/// The map, and the keyspace with this name, unless it is internal. Only a current map can say that there is none.
+pub(crate) async fn find_keyspace(node: &Node, name: &str) -> Result<(Arc<Map>, placement::Keyspace), Error> {
+    let mut map = node.routing().map();
+    if map.keyspace_by_name(name).is_none() {
+        confirm_map(node, Instant::now() + CONFIRM_MAX).await.map_err(|error| error.with("keyspace", name))?;
+        map = node.routing().map();
+    }
+
+    let keyspace = map.keyspace_by_name(name).filter(|keyspace| !keyspace.is_internal()).cloned();
+    Ok((map, keyspace.ok_or_else(|| keyspace_unknown(name))?))
+}
+
+/// Brings the map of a node up to date, if the node is in contact. Returns whether it is.
+pub(crate) async fn update_map(node: &Node) -> bool {
+    confirm_map(node, Instant::now() + CONFIRM_MAX).await.is_ok()
 }
 
 fn leader_to_pb(id: key::PartitionId, leader: Leader) -> v1::RouteHint {

@@ -10,7 +10,7 @@ use meridian_base::{
 use meridian_env as env;
 use meridian_etcd::{self as etcd, Action, Fault, Reply, Request, header_at, pb};
 use meridian_kv::{self as kv, EtcdRead, EtcdView};
-use meridian_node::{Node, Partition, SMALL_RESPONSE_BYTES};
+use meridian_node::{Node, OldBounds, Partition, SMALL_RESPONSE_BYTES};
 use meridian_placement::{
     ETCD_KEYSPACE,
     diagnosis::{Contact, NodeFacts, View},
@@ -87,13 +87,13 @@ pub(super) struct Replica {
 }
 
 impl Replica {
-    /// `None` also if the store goes on without this replica.
+    /// `None` also if the store goes on without this replica, or if the replica may not answer yet.
     pub(super) fn of(node: &Arc<Node>, name: &Arc<str>) -> Option<Self> {
-        node.partition(store_of(node, name)?).filter(|here| !node.is_left_behind(here)).map(|partition| Self {
-            node: Arc::clone(node),
-            partition,
-            name: Arc::clone(name),
-        })
+        let map = node.routing().look();
+        let store = map.etcd_store(name)?;
+        let partition = node.partition(store.id).filter(|here| !node.is_left_behind(here))?;
+        partition.check_may_answer(store, OldBounds::WithoutQuorum).ok()?;
+        Some(Self { node: Arc::clone(node), partition, name: Arc::clone(name) })
     }
 
     /// Looks at the store. No entry is applied meanwhile.

@@ -416,7 +416,8 @@ impl Etcd {
     #[inline(never)]
     fn open(&self, deadline: Instant) -> BoxFuture<'_, Result<(), Error>> {
         Box::pin(async move {
-            let (node, map) = (&self.node, self.node.routing().map());
+            let node = &self.node;
+            let map = node.routing().map();
             if store_of(node, &self.name).is_some() {
                 return self.attempt(&Call::of_action(Action::Advance(0)), true, deadline).await.map(drop);
             }
@@ -424,7 +425,11 @@ impl Etcd {
             if *self.name != *ETCD_KEYSPACE && self.wait_for_map(deadline, is_known).await {
                 return Ok(());
             }
-            check_may_create(&map, &self.name)?;
+            if let Err(absent) = check_may_create(&map, &self.name) {
+                meridian_node::confirm_map(node, deadline).await?;
+                return if is_known(&node.routing().map()) { Ok(()) } else { Err(absent) };
+            }
+
             let create = CreateKeyspace {
                 name: ETCD_KEYSPACE.to_owned(),
                 kind: KeyKind::Bytes,

@@ -66,7 +66,7 @@ impl Executor {
         let call = self.call(&map, requests.first(), time, Terms { check, budget: None }).ok()??;
         let point = match call.checked {
             Some(checked) => *checked.as_ref().ok().filter(|_| !call.partition.group().is_busy())?,
-            None => read_point::level_at_once(&call.partition, &ReadLevel::of(op.options()).ok()?)?,
+            None => read_point::level_at_once(&call.partition, call.in_map, &ReadLevel::of(op.options()).ok()?)?,
         };
         let start = out.len();
         let answered = call.read_described(&point, |store, info| match op {

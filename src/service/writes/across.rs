@@ -7,7 +7,7 @@ use super::{AskedWrite, answer_bytes_max, answer_of};
 use crate::{
     commits::{Concluded, Coordinator, Request},
     convert::{self, Rules},
-    executor::{Call, keyspace_unknown, names_other_keyspace},
+    executor::{Call, confirmed, keyspace_unknown, names_other_keyspace},
 };
 use futures_util::future::BoxFuture;
 use meridian_base::{
@@ -90,8 +90,14 @@ impl Call<'_> {
     #[inline(never)]
     pub(crate) fn write_across(&self, request: op::Request) -> BoxFuture<'_, Result<Answer, Error>> {
         Box::pin(async move {
-            let (op, map) = (request.op.ok_or_else(op::unknown)?, self.node.routing().map());
-            let ([rows, ranges, items], answer_bytes_max) = (keyspaces(&map, &op)?, answer_bytes_max(&op));
+            let op = request.op.ok_or_else(op::unknown)?;
+            let answer_bytes_max = answer_bytes_max(&op);
+            let map = self.node.routing().map();
+            let [rows, ranges, items] = match keyspaces(&map, &op) {
+                Ok(found) => found,
+                Err(error) => return Err(confirmed(self.node, error, self.deadline).await),
+            };
+
             // Each key is checked against its own keyspace below.
             let write = Rules { kind: KeyKind::Bytes, ..self.rules }.write(op, None)?.ok_or_else(op::unknown)?;
             let checked =

@@ -244,7 +244,8 @@ impl WriteInfos<'_> {
         let epoch = map.partition(id).map(|partition| partition.epoch).unwrap_or_default();
         let info = v1::WriteInfo {
             partition: id.0,
-            epoch: Some(v1::Epoch { bounds: epoch.bounds, members: epoch.members }),
+            // The router completes the token by it, and the map of this node may be as old as the router's.
+            epoch: Some(v1::Epoch { bounds: epoch.bounds.max(self.call.partition.epoch()), members: epoch.members }),
             term: at.term,
             log_index: at.index,
             node: self.call.node.id().0,

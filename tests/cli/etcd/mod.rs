@@ -211,8 +211,6 @@ fn etcdctl_manages_the_users_and_roles_of_a_named_store() {
     of(&boss, "user grant-role t1 root").unwrap();
     assert!(meridian("user set t1 --etcd-store _etcd -o json").unwrap().contains(r#"["_etcd.t1/root"]"#));
     meridian("etcd advance --store t1 --revision 90").unwrap();
-    wait_until("the list has the new revision", || {
-        let listed: Value = serde_json::from_str(&meridian("etcd list -o json").unwrap()).unwrap();
-        listed["keyspace"] == "_etcd.t1" && listed["figures"]["revision"] == 90
-    });
+    let listed: Value = serde_json::from_str(&meridian("etcd list -o json").unwrap()).unwrap();
+    assert!(listed["keyspace"] == "_etcd.t1" && listed["figures"]["revision"] == 90, "{listed}");
 }

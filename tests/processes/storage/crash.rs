@@ -216,9 +216,6 @@ async fn a_restarted_node_knows_the_drops_before_its_kill_and_learns_those_after
     // Dropping a keyspace changes the map once. No later change would repeat it.
     assert!(admin.drop_keyspace("k0").await.unwrap());
     let restarted = restart(&mut fleet).await;
-    eventually(PATIENCE, "the map at the node that was down", || async {
-        let known = restarted.keyspaces().await.map_err(|error| error.to_string())?;
-        if known.len() == 1 { Ok(()) } else { Err(format!("{known:?}")) }
-    })
-    .await;
+    fleet.healthy().await;
+    assert_eq!(restarted.keyspaces().await.unwrap().len(), 1, "a node in contact lists no dropped keyspace");
 }

@@ -1,9 +1,9 @@
 //! What the clients of a store see at a node without a replica, while members of the store are silent or slow.
 
 use crate::{
-    faults::Way,
+    faults::{Way, absences::Updates},
     features::{etcd::DEADLINE, etcd_calls::Anybody},
-    world::{PATIENCE, Settings, World, simulate},
+    world::{PATIENCE, Settings, World, eventually, simulate},
 };
 use futures_util::future::{join, join_all};
 use meridian_base::key::Layout;
@@ -12,7 +12,7 @@ use meridian_etcd::{
     pb::{self, range_request::SortTarget, request_op::Request},
 };
 use meridian_log::memory::Lose;
-use meridian_placement::SplitPoints;
+use meridian_placement::{Command, SplitPoints};
 use meridian_service::etcd::{Etcd, elections as etcd_elections};
 use prost::Message;
 use std::{sync::Arc, time::Duration};
@@ -21,6 +21,7 @@ use tokio::time::{Instant, sleep, timeout};
 crate::scenarios! {
     a_waiter_keeps_its_place_and_a_cancelled_one_leaves_through_an_outage,
     serializable_reads_go_to_the_member_that_answers,
+    a_new_member_without_rows_answers_no_serializable_read_itself,
     a_lease_says_how_long_it_lasts_after_an_outage,
     a_list_that_is_given_up_frees_its_room_at_once,
     sorted_ranges_pay_for_the_keys_that_they_read,
@@ -130,6 +131,21 @@ fn serializable_reads_go_to_the_member_that_answers() {
         }
         let put = pb::PutRequest { key: "k".into(), ..Default::default() };
         assert_eq!(store.call::<pb::PutResponse>(store.outsider, Method::Put, &put).await, Err(Fault::NO_LEADER));
+    });
+}
+
+fn a_new_member_without_rows_answers_no_serializable_read_itself() {
+    simulate(1, Settings::default(), async |world| {
+        let store = Store::of(world.clone()).await;
+        let keyspace = world.map().unwrap().keyspace_by_name(STORE).unwrap().id;
+        world.withheld().begin(store.outsider, Updates::Logs);
+        world.drive(store.members[0], Command::SetReplicas { keyspace, replicas: 4 }).await;
+        let learner = || world.node(store.outsider).partition(world.partition_of(STORE));
+        eventually("the learner is open", || learner().map(drop).ok_or_else(String::new)).await;
+
+        let read = pb::RangeRequest { serializable: true, ..candidates(b"k") };
+        let found = store.call::<pb::RangeResponse>(store.outsider, Method::Range, &read).await;
+        assert_eq!(found.unwrap().count, 100);
     });
 }
 

@@ -94,15 +94,18 @@ pub(crate) fn draw(rng: &mut StdRng, nodes: u64, workloads: &[Work]) -> Vec<Plan
 
     let mut faults = vec![planned(left_ms, back_ms - left_ms, departure(rng, target.clone()))];
     for (work, Work { partitions, .. }) in workloads.iter().enumerate() {
-        let partition = rng.random_range(0..*partitions);
-        let split = Fault::SplitPartition { work, partition };
-        let merge = Fault::MergePartitions { work, partition };
-        let [first, second] = match rng.random_range(0..5) {
-            0 => [merge, split],
-            1 => [split.clone(), split],
-            _ => [split, merge],
+        let split = |partition| Fault::SplitPartition { work, partition };
+        let merge = |partition| Fault::MergePartitions { work, partition };
+        let one = rng.random_range(0..*partitions);
+        let changes = match rng.random_range(0..6) {
+            0 => vec![[merge(one), split(one)]],
+            1 => vec![[split(one), split(one)]],
+            // The splits double the position of each partition.
+            _ => (0..*partitions).map(|each| [split(each), merge(2 * each)]).collect(),
         };
-        faults.extend([planned(first_ms, 1, first), planned(second_ms, 1, second)]);
+        for [first, second] in changes {
+            faults.extend([planned(first_ms, 1, first), planned(second_ms, 1, second)]);
+        }
     }
     faults.push(planned(first_ms, rng.random_range(1_000..6_000), fault(rng, "keyspace", nodes, workloads)));
 
@@ -117,7 +120,7 @@ pub(crate) fn draw(rng: &mut StdRng, nodes: u64, workloads: &[Work]) -> Vec<Plan
         1 => Fault::SlowLinks { target, delay_ms: rng.random_range(20..200), bytes_per_s: 500_000 },
         _ => Fault::Withhold { target, what: Updates::Logs },
     };
-    faults.push(planned(back_ms - 1, rng.random_range(1_500..5_000), delay));
+    faults.push(planned(back_ms - 1, rng.random_range(2_500..5_000), delay));
     faults
 }
 

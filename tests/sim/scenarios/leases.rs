@@ -19,6 +19,7 @@ use tokio::time::{Instant, sleep};
 
 crate::scenarios! {
     a_lease_outlives_a_time_without_a_leader,
+    a_lease_stays_while_its_leader_keeps_stalling_and_ends_afterwards,
     no_renewed_lease_is_lost_in_a_hundred_leader_changes,
     a_new_cluster_grants_a_lease_when_it_has_compared_its_clock,
     a_short_lease_that_is_renewed_outlives_every_pause,
@@ -92,6 +93,24 @@ fn a_lease_outlives_a_time_without_a_leader() {
             assert!(!row_is_there(&world).await, "seed {seed}: nobody has renewed the lease");
         });
     }
+}
+
+/// The leader cannot tell whether the holder has tried to renew it during a stall.
+fn a_lease_stays_while_its_leader_keeps_stalling_and_ends_afterwards() {
+    simulate(1, Settings::default(), async |world| {
+        begin(&world).await;
+        let scopes: Vec<_> = world.all().into_iter().map(|n| world.life(n).expect("it runs").scope).collect();
+        for _ in 0..12 {
+            scopes.iter().for_each(|scope| scope.pause());
+            sleep(Duration::from_millis(1_600)).await;
+            scopes.iter().for_each(|scope| scope.resume());
+            sleep(Duration::from_millis(1_800)).await;
+        }
+        assert!(row_is_there(&world).await);
+
+        sleep(Duration::from_secs(2)).await;
+        assert!(!row_is_there(&world).await);
+    });
 }
 
 fn no_renewed_lease_is_lost_in_a_hundred_leader_changes() {

@@ -46,7 +46,7 @@ export class Scanner {
     const route = this.route();
     if (this.#isShort()) reading.nameRange(route, request.range!, request.offset > 0n);
     const { scan } = await reading.calls.send(plan, { scan: request }, route);
-    reading.observeRoute(route);
+    reading.observeRoute(route, scan!.reads[0]);
     const page = this.accept(scan!);
     if (route?.namesPartition && page.rows.length < request.limit!) this.#narrow(scan!, page.rows.length);
     return page;

@@ -218,5 +218,10 @@ fn is_torn_by_merge(reads: &[v1::ReadInfo], was_asked_whole: bool) -> bool {
     let bounds = |read: &v1::ReadInfo| read.epoch.map(|epoch| epoch.bounds);
     let is_one_partition = reads.iter().all(|read| read.partition == first.partition);
     let has_new_bounds = reads.iter().any(|read| bounds(read) != bounds(first));
-    is_one_partition && (has_new_bounds || !was_asked_whole)
+
+    // The last replica answers for both halves if it has missed their split. Its state does not change.
+    let is_unchanged = |read: &v1::ReadInfo| {
+        read.consistency() == v1::Consistency::Eventual && read.applied_index == first.applied_index
+    };
+    is_one_partition && !reads.iter().all(is_unchanged) && (has_new_bounds || !was_asked_whole)
 }

@@ -28,6 +28,7 @@ use meridian_base::{
     feature::Level,
     key::{NodeId, PartitionId},
 };
+use meridian_placement::{Map, Partition};
 use meridian_proto::op::{self, Op};
 use std::{future::poll_fn, sync::Arc, task::Poll, time::Duration};
 use tokio::time::{Instant, timeout_at};
@@ -50,6 +51,15 @@ pub(crate) struct Destination {
     pub(crate) map_version: u64,
     /// Whether the request has no route, so that the node forwards it to the leader.
     pub(crate) is_forwarded: bool,
+}
+
+impl Destination {
+    /// The replica of a partition of this map.
+    #[inline]
+    pub(crate) fn of(map: &Map, partition: &Partition, node: NodeId) -> Self {
+        let bounds = partition.epoch.bounds;
+        Self { partition: partition.id, node, bounds, map_version: map.version(), is_forwarded: false }
+    }
 }
 
 /// How a turn has ended.

@@ -46,6 +46,18 @@ fn leases() {
             &[GRANT, WRITE, RENEWAL, "1 90000..90001 read a null -> 1 final"],
             &["leases:row-ended-late"],
         ),
+        (
+            "the row stays through an outage",
+            "leases",
+            &[GRANT, WRITE, RENEWAL, "2 2000..88000! read a null", "1 90000..90001 read a null -> 1 final"],
+            &[],
+        ),
+        (
+            "the row stays long after an outage",
+            "leases",
+            &[GRANT, WRITE, RENEWAL, "2 2000..82000! read a null", "1 90000..90001 read a null -> 1 final"],
+            &["leases:row-ended-late"],
+        ),
     ]);
 }
 

@@ -5,6 +5,7 @@ mod cases;
 mod files;
 pub(super) mod generate;
 mod large;
+mod weak_reads;
 
 use super::{CheckResult, Valid};
 use crate::history::{Event, Failure, Kind, Mode, Phase, Process, ReadMode, Served};

@@ -10,24 +10,33 @@ use crate::{
 };
 use meridian_client::token::SessionToken;
 use rand::RngExt as _;
+use std::{ops::Range, time::Duration};
+use tokio::time::Instant;
 
 /// The share of puts and deletes that begin a short session.
-const BEGIN_SHARE: f64 = 0.4;
-/// A session waits for this many operations of its client, on average. No more sessions than these wait.
-const WAITED_OPS: usize = 160;
+const BEGIN_SHARE: f64 = 0.7;
+/// Time from the write to the read.
+const WAIT_MS: Range<u64> = 1_000..5_000;
+/// Most sessions that wait for their read.
+const WAITING_MAX: usize = 160;
+
+struct Waiting {
+    session: ReadSession,
+    written_key: String,
+    read_at: Instant,
+}
 
 /// The short sessions of one client.
 #[derive(Default)]
 pub(super) struct ShortSessions {
     begun: u64,
-    /// Those that have not read yet, each with the key that it has written.
-    waiting: Vec<(String, ReadSession)>,
+    waiting: Vec<Waiting>,
 }
 
 impl Client {
     /// As [`Self::invoke`], but a put or a delete may begin a short session.
     pub(crate) async fn invoke_in_any_session(&mut self, op: &Op) -> Event {
-        let may_begin = self.read_session.is_some() && self.short_sessions.waiting.len() < WAITED_OPS;
+        let may_begin = self.read_session.is_some() && self.short_sessions.waiting.len() < WAITING_MAX;
         let key = match op {
             Op::Write { key, .. } | Op::Delete { key } if may_begin && self.rng.random_bool(BEGIN_SHARE) => key,
             _ => return self.invoke(op).await,
@@ -38,24 +47,20 @@ impl Client {
         let (event, session) = self.invoke_in(ReadSession { name, token: SessionToken::default() }, op).await;
 
         if event.kind == Kind::Ok {
-            self.short_sessions.waiting.push((key.clone(), session));
+            let read_at = Instant::now() + Duration::from_millis(self.rng.random_range(WAIT_MS));
+            self.short_sessions.waiting.push(Waiting { session, written_key: key.clone(), read_at });
         }
         event
     }
 
-    /// Now and then, ends a short session with the read that `read_of` makes for its key. Returns whether it did.
+    /// Ends a short session that is due, with the read that `read_of` makes for its key. Returns whether it did.
     pub(crate) async fn end_short_session(&mut self, read_of: fn(String, ReadMode) -> Op) -> bool {
         let waiting = &mut self.short_sessions.waiting;
-        if waiting.is_empty() {
-            return false;
-        }
-        let chosen = self.rng.random_range(0..WAITED_OPS);
-        if chosen >= waiting.len() {
-            return false;
-        }
+        let now = Instant::now();
+        let Some(due) = waiting.iter().position(|one| one.read_at <= now) else { return false };
 
-        let (key, session) = waiting.swap_remove(chosen);
-        self.invoke_in(session, &read_of(key, ReadMode { mode: Mode::Session, bound_ms: None })).await;
+        let Waiting { session, written_key, .. } = waiting.swap_remove(due);
+        self.invoke_in(session, &read_of(written_key, ReadMode { mode: Mode::Session, bound_ms: None })).await;
         true
     }
 

@@ -21,6 +21,9 @@ public final class Session {
     /** The record of this partition has a version of the map as its log index. */
     private static final long MAP_RECORD = 0;
 
+    /** A record whose partition has this bit has an epoch of its bounds as its log index. */
+    private static final long EPOCH_MARK = 1L << 62;
+
     private record Seen(long index, long version) {}
 
     private final Map<Long, Seen> partitions = new TreeMap<>();
@@ -69,14 +72,21 @@ public final class Session {
      * that names no partition, the node does that.
      */
     static ReadInfo completeToken(ReadInfo info, Part named) {
-        if (named == null || named.partition.getEpoch().getBounds() <= 1) {
+        if (named == null) {
             return info;
         }
-        ByteBuffer map = ByteBuffer.allocate(RECORD_BYTES)
-                .put((byte) 1)
-                .putLong(MAP_RECORD)
-                .putLong(named.table.mapVersion);
-        ByteString token = info.getSessionToken().concat(ByteString.copyFrom(map.array()));
+        long routed = named.partition.getEpoch().getBounds();
+        ReadInfo withMap = routed > 1 ? withRecord(info, MAP_RECORD, named.table.mapVersion) : info;
+
+        // After two changes that this client has missed, the keys may have left the partition and come back.
+        long answered = info.getEpoch().getBounds();
+        return answered >= routed + 2 ? withRecord(withMap, info.getPartition() | EPOCH_MARK, answered) : withMap;
+    }
+
+    private static ReadInfo withRecord(ReadInfo info, long partition, long index) {
+        ByteBuffer added = ByteBuffer.allocate(RECORD_BYTES);
+        added.put((byte) 1).putLong(partition).putLong(index);
+        ByteString token = info.getSessionToken().concat(ByteString.copyFrom(added.array()));
         return info.toBuilder().setSessionToken(token).build();
     }
 
