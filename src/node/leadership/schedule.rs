@@ -120,6 +120,11 @@ impl Schedule {
 
 fn successor(node: &Node, map: &Map, id: PartitionId, is_steady: impl Fn(NodeId) -> bool) -> Option<Successor> {
     let status = node.replicas.status(id)?;
-    let is_stable = !status.joint && map.partition(id).is_some_and(|partition| partition.is_stable());
-    Voters::of(node, map, id, &status).successor(|to| is_stable && is_steady(to))
+
+    // A move to a lost node waits until that node counts as down, which takes minutes.
+    let is_at_rest = map.partition(id).is_some_and(|partition| {
+        let mut added = partition.target.iter().filter(|replica| !partition.members.contains(replica)).peekable();
+        partition.is_stable() || added.peek().is_some() && added.all(|replica| node.liveness.is_silent(replica.node))
+    });
+    Voters::of(node, map, id, &status).successor(|to| is_at_rest && !status.joint && is_steady(to))
 }
