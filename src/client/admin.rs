@@ -87,7 +87,7 @@ impl Admin {
     /// Forms the cluster as the request says. If there is one already, returns that.
     #[doc(hidden)]
     pub async fn form(&self, request: v1::InitRequest) -> Result<v1::InitReply, Error> {
-        self.call(Unary::new("Admin/Init", &request)).await
+        self.call(Unary::new("Admin/Init", &request).repeat(Repeat::OnlyIfLost)).await
     }
 
     /// Returns the state of the cluster: its nodes, and the partitions that lack replicas.
