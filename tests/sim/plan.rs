@@ -256,6 +256,7 @@ impl Plan {
         faults.extend(crate::scenarios::disconnects::resets(seed, &workloads, chaos_ms));
         faults.extend(crate::faults::parts::faults(seed, nodes, chaos_ms));
         faults.extend(crate::scenarios::starts::faults(seed, nodes, chaos_ms));
+        faults.retain(|_| !crate::faults::absences::is_alone(seed));
         faults.extend(crate::faults::absences::faults(seed, nodes, &workloads));
         faults.sort_by_key(|planned| planned.at_ms);
         let room = Room::of(seed, nodes, chaos_ms);
@@ -413,6 +414,10 @@ fn workloads(seed: u64, has_latest_level: bool) -> Vec<Work> {
     for _ in 0..count {
         let workload = first.remove(rng.random_range(0..first.len()));
         chosen.push(work(rng, workload));
+    }
+    // An absence is there to test the weak levels.
+    if crate::faults::absences::is_alone(seed) && first.contains(&Workload::Levels) {
+        chosen.push(work(rng, Workload::Levels));
     }
     for workload in [Workload::Transfers, Workload::Transactions, Workload::Leases, Workload::Watch, Workload::History]
     {

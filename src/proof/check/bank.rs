@@ -16,7 +16,7 @@ use super::{
     CheckResult, Findings,
     linear::CONFIGURATIONS_MAX,
     ops::{History, KeyOp, Op, Outcome},
-    rows::{Scan, scans},
+    scans::{Scan, scans},
     search::{Entry, Role, SearchResult, search},
 };
 use crate::{history::Phase, operation::INDEX_VALUE};

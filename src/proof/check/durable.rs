@@ -7,7 +7,8 @@ use super::{
     CheckResult, Findings, counter,
     levels::check_read,
     ops::{History, KeyOp, Op, Outcome},
-    rows::{check_rows, key_order, scanned_rows, scans},
+    rows::check_rows,
+    scans::{key_order, scanned_rows, scans},
     writes::WriteIndex,
 };
 use crate::history::Phase;

@@ -37,6 +37,7 @@ mod ops;
 pub mod past;
 pub mod replicas;
 pub mod rows;
+mod scans;
 mod search;
 mod states;
 #[cfg(test)]

@@ -9,7 +9,7 @@
 use super::{
     Findings,
     ops::{History, Op, Outcome},
-    rows::{Scan, key_order},
+    scans::{Scan, key_order},
     writes::{KeyWrites, Write, WriteIndex, bound_ns},
 };
 use crate::{

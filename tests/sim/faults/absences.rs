@@ -17,6 +17,8 @@ use std::time::Duration;
 
 /// Share of the plans that have an absence.
 const SHARE: f64 = 0.4;
+/// Share of those in which it is the only fault. Beside others, most of its splits and merges fail.
+const ALONE_SHARE: f64 = 0.5;
 
 /// The two ways in which a node learns of a split or a merge.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -76,6 +78,11 @@ fn others(world: &World, n: u64) -> impl Iterator<Item = NodeId> {
     world.all().into_iter().filter(move |other| *other != n).map(NodeId)
 }
 
+/// Whether the plan of a seed has an absence, and no other fault.
+pub(crate) fn is_alone(seed: u64) -> bool {
+    stream(seed, "absence").random_bool(SHARE) && stream(seed, "absence alone").random_bool(ALONE_SHARE)
+}
+
 /// The absence of a seed, if it has one.
 pub(crate) fn faults(seed: u64, nodes: u64, workloads: &[Work]) -> Vec<Planned> {
     let rng = &mut stream(seed, "absence");
@@ -97,7 +104,7 @@ pub(crate) fn draw(rng: &mut StdRng, nodes: u64, workloads: &[Work]) -> Vec<Plan
         let split = |partition| Fault::SplitPartition { work, partition };
         let merge = |partition| Fault::MergePartitions { work, partition };
         let one = rng.random_range(0..*partitions);
-        let changes = match rng.random_range(0..6) {
+        let changes = match rng.random_range(0..8) {
             0 => vec![[merge(one), split(one)]],
             1 => vec![[split(one), split(one)]],
             // The splits double the position of each partition.
@@ -115,7 +122,7 @@ pub(crate) fn draw(rng: &mut StdRng, nodes: u64, workloads: &[Work]) -> Vec<Plan
         faults.push(planned(second_ms - 200, 3_000, departure(rng, other)));
     }
 
-    let delay = match rng.random_range(0..5) {
+    let delay = match rng.random_range(0..7) {
         0 => Fault::Withhold { target, what: Updates::Maps },
         1 => Fault::SlowLinks { target, delay_ms: rng.random_range(20..200), bytes_per_s: 500_000 },
         _ => Fault::Withhold { target, what: Updates::Logs },

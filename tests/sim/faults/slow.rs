@@ -108,6 +108,8 @@ impl Spell {
     pub(crate) async fn run(self, world: &World, failures: &Failures) {
         world.create_keyspace(members(world)[0], KEYSPACE, Layout::Ordered, split_points(false, 1)).await;
         demand_writes(world, "before links and disks are slow", failures).await;
+        let full_disks = || world.counts().remove("room/disk-became-full");
+        let full_before = full_disks();
         let before = settled_terms(world).await;
         self.slowness.install(world);
         world.count("slow/spells");
@@ -115,7 +117,9 @@ impl Spell {
         sleep(Duration::from_millis(1_000 + 3 * self.slowness.sync_ms)).await;
         demand_writes(world, "on slow links and disks", failures).await;
         self.check_load(world, failures).await;
-        for (id, (term, target)) in terms(world) {
+
+        // A merge can fill a small disk, whose node then hands its leaderships over.
+        for (id, (term, target)) in terms(world).into_iter().filter(|_| full_disks() == full_before) {
             // The balancer may choose another leader.
             if before.get(&id).is_some_and(|before| before.0 != term && before.1 == target) {
                 failures
@@ -145,12 +149,18 @@ impl Spell {
             Some(partition.members.iter().map(|replica| replica.id).collect::<BTreeSet<_>>())
         };
         let before = replicas();
+        let bounds_before = bounds(world);
         let until = Instant::now() + LOAD_TIME;
         let calls = join_all((0..WRITERS).map(|_| self.write_until(world, until))).await.concat();
         // A move needs more bytes, and may need an election.
         let Some(replicas) = before.filter(|before| Some(before) == replicas().as_ref()) else { return };
         for error in calls.iter().filter_map(|call| call.as_ref().err()) {
             failures.add(Failure::new("slow: call", error));
+        }
+
+        // A merge sends the rows and the history of a partition through the log.
+        if bounds_before.is_none() || bounds(world) != bounds_before {
+            return;
         }
         let needed = calls.len() as u64 * self.value_bytes * (replicas.len() as u64 - 1);
         let background = world.running().into_iter().map(|n| world.node(n).partitions().len() as u64 + 1).sum::<u64>()
@@ -193,6 +203,14 @@ impl Spell {
         sleep(time - Duration::from_secs(5)).await;
         world.count("slow/stalls");
     }
+}
+
+/// The epochs of the bounds of all replicas. `None` during a merge.
+fn bounds(world: &World) -> Option<BTreeSet<(PartitionId, u64)>> {
+    let replicas = members(world).into_iter().flat_map(|n| world.node(n).partitions());
+    replicas
+        .map(|here| here.group().read(|machine, _| machine.store().sealed().is_none()).then(|| (here.id, here.epoch())))
+        .collect()
 }
 
 /// The nodes that run and belong to the cluster.

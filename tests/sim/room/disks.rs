@@ -103,6 +103,7 @@ async fn measure_all(world: World, plan: SmallDisks, chaos_ms: u64, disks: Arc<M
                 disks.full.remove(&n);
             } else if disks.full.insert(n) {
                 world.note(format_args!("the disk of {n} is full: {budget:?}"));
+                world.count("room/disk-became-full");
             }
         }
         sleep(PAUSE).await;
