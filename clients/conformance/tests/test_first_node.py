@@ -7,7 +7,7 @@ from contextlib import ExitStack, closing, contextmanager
 
 import pytest
 
-from runner.cluster import Cluster
+from runner.cluster import Cluster, eventually
 from runner.fixtures import connect, each
 from runner.proxy import Proxy
 from runner.stalls import Stalls, check_pauses
@@ -34,6 +34,16 @@ class Separable(Cluster):
             yield
         self.wait_until_ready()
 
+    def complete_keyspace(self):
+        """A node that has just returned gets its replica later. No partition splits while it waits for a member."""
+        name = self.keyspace()
+
+        def is_complete():
+            return self.run("keyspace", "show", name)[0]["failures_tolerated_strong"] == 1
+
+        eventually(is_complete, "all three replicas work")
+        return name
+
     def frozen(self):
         return self.down(0, how=signal.SIGSTOP)
 
@@ -47,7 +57,7 @@ def separable(tmp_path_factory):
 @pytest.mark.parametrize("fault", [Separable.cut_off, Separable.frozen])
 def test_new_keyspaces_and_partitions_are_reached(fault, separable, running, pytestconfig):
     """Each change has its own clients, so that none has left its first node before."""
-    old = separable.keyspace()
+    old = separable.complete_keyspace()
     for client in "split", "create":
         programs = connect(running, separable.addresses[:1], old, client=client)
         each(programs, lambda one, client=client: one("put", client=client, key="x", value="old"))
