@@ -14,13 +14,13 @@ from runner.stalls import Stalls, check_pauses
 
 
 class Separable(Cluster):
-    """Node 0 and the other nodes reach each other through proxies. Clients reach all nodes directly."""
+    """Node 2 and the other nodes reach each other through proxies. Clients reach all nodes directly."""
 
     def __init__(self, folder):
         super().__init__(folder)
         self._links = []
         for source, target in itertools.permutations(range(3), 2):
-            if 0 in (source, target):
+            if 2 in (source, target):
                 link = self.enter_context(closing(Proxy(self.listens[target])))
                 self.flags[source].append(f"--dial={self.listens[target]}={link.address}")
                 self._links.append(link)
@@ -45,7 +45,7 @@ class Separable(Cluster):
         return name
 
     def frozen(self):
-        return self.down(0, how=signal.SIGSTOP)
+        return self.down(2, how=signal.SIGSTOP)
 
 
 @pytest.fixture(scope="module")
@@ -59,7 +59,7 @@ def test_new_keyspaces_and_partitions_are_reached(fault, separable, running, pyt
     """Each change has its own clients, so that none has left its first node before."""
     old = separable.complete_keyspace()
     for client in "split", "create":
-        programs = connect(running, separable.addresses[:1], old, client=client)
+        programs = connect(running, separable.addresses[2:], old, client=client)
         each(programs, lambda one, client=client: one("put", client=client, key="x", value="old"))
 
     def time_of_get(program, client, keyspace):
@@ -85,14 +85,14 @@ def test_new_keyspaces_and_partitions_are_reached(fault, separable, running, pyt
 
 
 def test_a_node_without_contact_denies_no_keyspace(separable, running):
-    programs = connect(running, separable.addresses[:1])
+    programs = connect(running, separable.addresses[2:])
     each(programs, lambda one: one("get", key="x"))
 
     with separable.cut_off():
         new = separable.keyspace()
-        for node in 1, 2:
+        for node in 0, 1:
             separable.kill(node)
         kinds = each(programs, lambda one: one.fails("get", keyspace=new, key="x", timeoutMs=3000).kind)
-        for node in 1, 2:
+        for node in 0, 1:
             separable.start(node)
     assert "KEYSPACE_UNKNOWN" not in kinds
