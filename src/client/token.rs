@@ -80,9 +80,14 @@ impl SessionToken {
         self.seen(DRIVER).map_or(0, |seen| seen.index)
     }
 
-    /// The token of an answer that needs a map with at least this epoch of the partition's bounds.
-    pub(crate) fn of_epoch(partition: PartitionId, bounds: u64) -> Self {
-        Self::of(PartitionId(partition.0 | EPOCH_MARK), Seen { index: bounds, version: 0 })
+    /// What a token needs besides the version of a map, if that has an older epoch of the partition than the replica that has answered.
+    #[doc(hidden)]
+    #[must_use]
+    #[inline]
+    pub fn of_missed_changes(partition: PartitionId, in_map: u64, answered: u64) -> Option<Self> {
+        // A key needs two changes to leave a partition and come back.
+        let epoch = Seen { index: answered, version: 0 };
+        (answered >= in_map + 2).then(|| Self::of(PartitionId(partition.0 | EPOCH_MARK), epoch))
     }
 
     /// The epochs of bounds that a map must have at least, to route the reads of this session.

@@ -48,9 +48,9 @@ fn add_to_token(token: &mut Bytes, answered: Option<v1::Epoch>, to: &Destination
         append(token, &SessionToken::of_map(to.map_version));
     }
 
-    // A key needs two changes to leave a partition and come back.
-    if let Some(epoch) = answered.filter(|epoch| epoch.bounds >= to.bounds + 2) {
-        append(token, &SessionToken::of_epoch(to.partition, epoch.bounds));
+    let answered = answered.map_or(0, |epoch| epoch.bounds);
+    if let Some(of_epoch) = SessionToken::of_missed_changes(to.partition, to.bounds, answered) {
+        append(token, &of_epoch);
     }
 }
 

@@ -49,7 +49,13 @@ pub(crate) struct Request {
 }
 
 /// A log entry of a participant. A replica that has applied it knows the transaction.
-pub(crate) type Entry = (PartitionId, NodeId, LogPosition);
+pub(crate) struct Entry {
+    pub(crate) partition: PartitionId,
+    pub(crate) node: NodeId,
+    pub(crate) at: LogPosition,
+    /// The epoch of the partition's bounds. 0: not known.
+    pub(crate) bounds: u64,
+}
 
 /// What the client of a transaction is told.
 pub(crate) struct Concluded {
@@ -349,7 +355,7 @@ impl Coordinator {
 }
 
 fn entry_of(voted: &Voted) -> Entry {
-    (voted.partition, voted.node, voted.at)
+    Entry { partition: voted.partition, node: voted.node, at: voted.at, bounds: voted.bounds }
 }
 
 fn concluded(attempt: &Attempt, answer: kv::Answer, replayed: bool, entries: Vec<Vec<Entry>>) -> Concluded {

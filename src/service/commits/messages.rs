@@ -23,6 +23,8 @@ pub(super) struct Voted {
     pub(super) at: LogPosition,
     /// Whether the partition has prepared the step and keeps a history. Any of its replicas may then have watchers.
     pub(super) keeps_history: bool,
+    /// The epoch of the partition's bounds. 0 if the vote needed no entry, or comes from a release before 0.7.
+    pub(super) bounds: u64,
 }
 
 /// Asks the leader of a partition to log a step.
@@ -96,13 +98,16 @@ pub(super) struct StepReply {
     /// As [`Voted::keeps_history`].
     #[prost(bool, tag = "7")]
     pub(super) keeps_history: bool,
+    /// As [`Voted::bounds`].
+    #[prost(uint64, tag = "8")]
+    pub(super) bounds: u64,
 }
 
 impl StepReply {
     pub(super) fn of(voted: Result<Voted, Error>) -> Self {
         match voted {
-            Ok(Voted { vote, at: LogPosition { term, index }, keeps_history, .. }) => {
-                Self { vote: vote.encode().into(), term, index, keeps_history, ..Self::default() }
+            Ok(Voted { vote, at: LogPosition { term, index }, keeps_history, bounds, .. }) => {
+                Self { vote: vote.encode().into(), term, index, keeps_history, bounds, ..Self::default() }
             }
             Err(error) => Self { error: Some(Box::new((&error).into())), ..Self::default() },
         }
@@ -115,7 +120,7 @@ impl StepReply {
     pub(super) fn into_voted(self, node: NodeId, partition: PartitionId) -> Result<Voted, Error> {
         let vote = Vote::decode(&self.vote).map_err(|error| unanswered(node, &error))?;
         let at = LogPosition { term: self.term, index: self.index };
-        Ok(Voted { vote, partition, node, at, keeps_history: self.keeps_history })
+        Ok(Voted { vote, partition, node, at, keeps_history: self.keeps_history, bounds: self.bounds })
     }
 }
 

@@ -29,7 +29,7 @@ mod running;
 mod service;
 
 pub(crate) use carrier::Carrier;
-pub(crate) use coordinator::{Concluded, Coordinator, Request};
+pub(crate) use coordinator::{Concluded, Coordinator, Entry, Request};
 pub use findings::findings;
 pub(crate) use hurry::hurry;
 

@@ -22,7 +22,7 @@ pub(super) enum Urgency {
 impl Voted {
     /// A vote that needed no log entry.
     pub(super) fn at_once(vote: Vote, partition: PartitionId, node: &Node) -> Self {
-        Self { vote, partition, node: node.id(), at: LogPosition::default(), keeps_history: false }
+        Self { vote, partition, node: node.id(), at: LogPosition::default(), keeps_history: false, bounds: 0 }
     }
 }
 
@@ -129,7 +129,14 @@ fn vote_of(node: &Node, partition: &Partition, written: Result<CommittedWrite, E
         // A replica that applies a long entry does not tell.
         let has_history = || partition.group().try_read(|machine| machine.store().history_horizon().is_some());
         let keeps_history = matches!(*vote, Vote::Prepared { .. }) && has_history().unwrap_or(true);
-        Ok(Voted { vote: *vote, partition: partition.id, node: node.id(), at: written.at, keeps_history })
+        Ok(Voted {
+            vote: *vote,
+            partition: partition.id,
+            node: node.id(),
+            at: written.at,
+            keeps_history,
+            bounds: partition.epoch(),
+        })
     });
     voted.map_err(|error| match error.reason {
         Reason::NotLeader | Reason::WrongPartition if error.hint.is_none() => error.hint(node.hint(partition.id)),

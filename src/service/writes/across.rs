@@ -5,7 +5,7 @@
 
 use super::{AskedWrite, answer_bytes_max, answer_of};
 use crate::{
-    commits::{Concluded, Coordinator, Request},
+    commits::{Concluded, Coordinator, Entry, Request},
     convert::{self, Rules},
     executor::{Call, confirmed, keyspace_unknown, names_other_keyspace},
 };
@@ -134,14 +134,21 @@ impl Call<'_> {
         let map = self.node.routing().map();
         // A reader with an older map could ask the partitions that had these rows before a split.
         let of_map = SessionToken::of_map(map.version().max(concluded.map_version));
-        let (mut all, mut infos) = (of_map.clone(), vec![None; items]);
+
+        let mut all = of_map.clone();
+        let mut infos = vec![None; items];
         for (items, entries) in &concluded.parts {
             let mut token = of_map.clone();
-            for (partition, _, at) in entries {
+            for Entry { partition, at, bounds, .. } in entries {
                 token.join(&SessionToken::of(*partition, Seen { index: at.index, version }));
+                let in_map = map.partition(*partition).map_or(*bounds, |known| known.epoch.bounds);
+                if let Some(of_epoch) = SessionToken::of_missed_changes(*partition, in_map, *bounds) {
+                    token.join(&of_epoch);
+                }
             }
             all.join(&token);
-            let Some((partition, node, at)) = entries.first() else { continue };
+
+            let Some(Entry { partition, node, at, .. }) = entries.first() else { continue };
             let epoch = map.partition(*partition).map(|partition| partition.epoch).unwrap_or_default();
             let info = v1::WriteInfo {
                 partition: partition.0,
@@ -154,6 +161,7 @@ impl Call<'_> {
             };
             items.iter().for_each(|item| infos[*item as usize] = Some(info.clone()));
         }
+
         let anchor = infos[0].clone().unwrap_or_default();
         infos[0] = Some(v1::WriteInfo { session_token: all.encode(), ..anchor.clone() });
         infos.into_iter().map(|info| info.unwrap_or_else(|| anchor.clone())).collect()
