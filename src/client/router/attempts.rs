@@ -199,6 +199,11 @@ impl Attempts {
         self.round.map_may_be_old
     }
 
+    /// Whether one of the attempts so far may have changed rows.
+    pub(super) fn may_have_written(&self, request: &PartitionRequest<'_>) -> bool {
+        request.effect != Effect::Read && (self.may_have_written || self.has_open)
+    }
+
     /// Whether the request has looked for a replica for so long that its partition may have moved.
     pub(super) fn is_stuck(&self, now: Instant) -> bool {
         let has_found_leader = self.is_overloaded() || self.last.as_ref().is_some_and(is_same_everywhere);
@@ -376,7 +381,7 @@ impl Attempts {
 
     /// Gives an error the outcome of the write over all attempts: the last attempt alone may know less.
     pub(super) fn final_error(&self, request: &PartitionRequest<'_>, error: Error) -> Error {
-        let may_have_written = self.may_have_written || self.has_open;
+        let may_have_written = self.may_have_written(request);
         match request.effect {
             Effect::Read => Error { outcome: None, ..error },
             Effect::WriteInSessionOfCaller if error.reason == Reason::SessionExpired => {

@@ -389,8 +389,8 @@ impl<C: Caller> Dispatcher<C> {
     ) -> Result<(Destination, Instant), Error> {
         loop {
             let map = self.replicas.routing().map();
-            let located = (request.locate)(&map, request.op).map_err(|error| attempts.final_error(request, error))?;
-            let partition = located.and_then(|id| map.partition(id));
+            let located = request.partition_in(&map, attempts.may_have_written(request));
+            let partition = located.map_err(|error| attempts.final_error(request, error))?;
             match partition {
                 None => attempts.distrust_map(),
                 Some(_) if request.serve == Serve::NearestFirst => {}

@@ -1,13 +1,14 @@
 //! What is asked of one partition, and what it answers.
 
+use super::KeyspaceInfo;
 use crate::consistency::Serve;
 use meridian_base::{
-    error::Error,
+    error::{Error, Reason},
     key::{NodeId, PartitionId},
 };
-use meridian_placement::Map;
+use meridian_placement::{Map, Partition};
 use meridian_proto::{
-    op::{Answer, Op},
+    op::{Answer, Op, keyspace_name},
     v1,
 };
 use tokio::time::Instant;
@@ -69,6 +70,29 @@ impl<'a> PartitionRequest<'a> {
     #[inline]
     pub(super) fn needs_quorum(&self) -> bool {
         self.serve != Serve::NearestFirst && !matches!(self.op, Op::Watch(_))
+    }
+
+    /// Finds the partition in a map. `None`: a newer map may have one.
+    ///
+    /// The name of the keyspace may have passed to a new one since the request began. A request for one row then follows the name,
+    /// unless it `may_have_written` in the old keyspace. Others fail, because they may be one step of many.
+    pub(super) fn partition_in<'m>(
+        &self,
+        map: &'m Map,
+        may_have_written: bool,
+    ) -> Result<Option<&'m Partition>, Error> {
+        let located = (self.locate)(map, self.op)?.and_then(|id| map.partition(id));
+        let name = keyspace_name(self.op.keyspace());
+        let named = KeyspaceInfo::find(map, name);
+        let Some(successor) = named.filter(|named| located.is_none_or(|found| found.keyspace != named.id)) else {
+            return Ok(located);
+        };
+
+        let Some(key) = self.op.key().filter(|_| !may_have_written) else {
+            let message = format!("keyspace {name:?} has changed during the call; try again");
+            return Err(Error::new(Reason::LeaderUnknown, message).with("keyspace", name));
+        };
+        Ok(successor.locate(map, key).and_then(|id| map.partition(id)))
     }
 
     /// A read that waits for an election if it has to.
