@@ -181,7 +181,7 @@ impl Admin {
     pub async fn create_keyspace(&self, request: v1::CreateKeyspaceRequest) -> Result<v1::CreateKeyspaceReply, Error> {
         let until = Instant::now() + self.deadline;
         let mut reply: v1::CreateKeyspaceReply =
-            self.call(Unary::new("Admin/CreateKeyspace", &request).with_timeout()).await?;
+            self.call(Unary::new("Admin/CreateKeyspace", &request).with_timeout().repeat(Repeat::Reluctantly)).await?;
         if !request.leaders_in.is_empty() && reply.keyspace.as_ref().is_some_and(|made| made.leaders_in.is_empty()) {
             let warning = "the node has not confirmed the zones of the leaders; releases before 0.5 ignore them";
             reply.warnings.push(warning.to_owned());

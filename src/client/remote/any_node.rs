@@ -30,6 +30,8 @@ pub(crate) enum Repeat {
     IfNotExecuted,
     /// As `Always`, for a call that is meant for a node without contact with the others.
     OnlyIfLost,
+    /// As `Always`, for a call whose answer says whether it was the first. It is sent only after its node has shown contact.
+    Reluctantly,
 }
 
 /// The time that a call at any node has.
@@ -140,7 +142,7 @@ impl RemoteCaller {
 
         let other = match repeat {
             Repeat::OnlyIfLost => node.clone(),
-            Repeat::IfNotExecuted => substitute().await.unwrap_or_else(|| node.clone()),
+            Repeat::IfNotExecuted | Repeat::Reluctantly => substitute().await.unwrap_or_else(|| node.clone()),
             Repeat::Always => {
                 let has_failed = Notify::new();
                 let search = async {
@@ -179,7 +181,7 @@ fn answer_of<T>(answer: Result<tonic::Response<T>, tonic::Status>, repeat: Repea
     let is_connection_lost = std::error::Error::source(&status).is_some();
     Err(match repeat {
         _ if !is_connection_lost => proto::error_of(&status),
-        Repeat::Always | Repeat::OnlyIfLost => {
+        Repeat::Always | Repeat::OnlyIfLost | Repeat::Reluctantly => {
             Error::new(Reason::Unreachable, "the connection was lost during the call")
         }
         Repeat::IfNotExecuted => {
