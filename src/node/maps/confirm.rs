@@ -6,13 +6,14 @@
 //!
 //! Callers share rounds of questions, so a node has one under way at most.
 
-use super::offer::{ask, offer_through};
+use super::{offer::offer_through, sender::probe, versions::Versions};
 use crate::{CONTACT_LOST_AFTER, Node};
 use futures_util::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use meridian_base::{
     error::{Error, Reason},
     key::NodeId,
 };
+use meridian_transport::Kind;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
@@ -69,11 +70,21 @@ async fn run_round(node: &Node) -> Result<(), Error> {
 /// Asks a member until it answers. Returns the highest version that it knows of, and the member.
 async fn version_at(node: &Node, member: NodeId) -> (u64, NodeId) {
     loop {
-        if let Some(versions) = ask(node, member).await {
+        if let Some(versions) = ask_urgently(node, member).await {
             return (versions.used.max(versions.of_driver), member);
         }
         sleep(PAUSE).await;
     }
+}
+
+/// The question overtakes log entries, which can take many seconds on a thin link.
+async fn ask_urgently(node: &Node, member: NodeId) -> Option<Versions> {
+    if member == node.id() {
+        return Some(Versions::with_driver(node));
+    }
+
+    let call = node.endpoint.begin_call(member, Kind::MapChange, probe(&node.routing.map()), true).ok()?;
+    Versions::decode(call.await.ok()?)
 }
 
 fn unconfirmed(node: &Node) -> Error {

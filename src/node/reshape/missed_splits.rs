@@ -6,8 +6,9 @@
 //! If the parent gets a snapshot from after the split, or stands still, the child is opened empty after all.
 
 use crate::{CONTACT_LOST_AFTER, Node, replicas::ParentProgress};
+use bytes::Bytes;
 use meridian_base::{
-    key::{PartitionId, Replica, SEED_INDEX},
+    key::{PartitionId, Replica, SEED_INDEX, Span},
     plant::{Bug, planted},
 };
 use meridian_placement::{Map, Partition};
@@ -18,6 +19,8 @@ use tokio::time::Instant;
 const STANDSTILL_MAX: Duration = Duration::from_secs(5);
 /// Pause between two looks at the parents.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
+/// A parent keeps the lower keys. It is looked for among this many neighbours of its child.
+const NEIGHBOURS_MAX: usize = 256;
 
 /// When to call [`waits_for_parent`] again. `None` if no child waits.
 pub(crate) fn due(node: &Node, map: &Map) -> Option<Instant> {
@@ -54,8 +57,10 @@ pub(crate) fn waits_for_parent(node: &Node, map: &Map, child: &Partition, replic
 
 /// The applied index of the replica on this node that still has the first key of the child.
 fn applied_by_parent(node: &Node, map: &Map, child: &Partition) -> Option<u64> {
-    node.partitions().iter().find_map(|here| {
-        let in_map = map.partition(here.id).filter(|other| other.keyspace == child.keyspace && other.id < child.id)?;
+    let lower_keys = Span::new(Bytes::new(), Some(child.span.start.clone()));
+    let neighbours = map.overlapping(child.keyspace, &lower_keys).rev().take(NEIGHBOURS_MAX);
+    neighbours.filter(|in_map| in_map.id < child.id).find_map(|in_map| {
+        let here = node.partition(in_map.id)?;
         let is_behind = here.epoch() < in_map.epoch.bounds;
 
         // A replica that is busy may be applying the split.

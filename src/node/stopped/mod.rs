@@ -61,8 +61,11 @@ impl Stopped {
     #[inline(never)]
     pub fn read<'f>(dirs: &'f [&'f DataDir]) -> BoxFuture<'f, Result<Self, Error>> {
         Box::pin(async move {
-            let (mut map, mut newest) = (Map::default(), BTreeMap::<PartitionId, Found>::new());
-            let (mut faults, mut read, mut last) = (Vec::new(), Vec::new(), LogPosition::default());
+            let mut map = Map::default();
+            let mut newest = BTreeMap::<PartitionId, Found>::new();
+            let mut faults = Vec::new();
+            let mut read = Vec::new();
+            let mut last = LogPosition::default();
             for dir in dirs {
                 let mut found = Directory::read(dir).await?;
                 if map.version() > 0 && map.cluster_id() != found.map.cluster_id() {

@@ -113,7 +113,8 @@ pub(crate) fn follow_settings(map: &Map, partitions: &[Arc<Partition>]) {
 #[inline(never)]
 fn write(partition: &Partition, op: kv::Op, deadline: Instant) -> BoxFuture<'_, Result<(), Error>> {
     Box::pin(async move {
-        let (write, mut permit) = (kv::Write { session: None, op }, partition.write_permit(deadline));
+        let write = kv::Write { session: None, op };
+        let mut permit = partition.write_permit(deadline);
         permit.admit(&write, 0)?;
         let written = partition.write_all(vec![write], permit).await;
         for result in written {

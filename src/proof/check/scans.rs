@@ -77,10 +77,8 @@ impl<'a> Scan<'a> {
         let mut values: BTreeMap<&str, Option<String>> =
             self.rows.iter().map(|(key, value)| (key.as_str(), value.clone())).collect();
         let last = self.rows.last().map(|(key, _)| bytes(key));
-        let (mut from, mut to) = (Bound::Included(self.from.clone()), Bound::Unbounded);
-        if let Some(end) = &self.to {
-            to = Bound::Excluded(end.clone());
-        }
+        let mut from = Bound::Included(self.from.clone());
+        let mut to = self.to.clone().map_or(Bound::Unbounded, Bound::Excluded);
         match (self.has_more, last, self.is_reverse) {
             (false, ..) => {}
             (true, Some(last), false) => to = Bound::Included(last),
