@@ -2,33 +2,39 @@
 
 use crate::{
     client::DEADLINE,
-    faults::{absences::Updates, first_node::FirstNodeLost},
-    gateways::{connect, gateways},
+    faults::{Way, absences::Updates, first_node::FirstNodeLost},
+    gateways::{connect, gateways, router},
     verdict::Failures,
     world::{Settings, World, simulate},
 };
 use bytes::Bytes;
 use meridian_base::{
     error::{Error, Reason},
-    key::PartitionId,
+    key::{NodeId, PartitionId},
 };
-use meridian_client::Client;
+use meridian_client::{Client, token::SessionToken};
 use meridian_log::memory::Lose;
 use meridian_proto::{
     op::{self, Answer, Op},
     v1::{self, Consistency},
 };
+use meridian_transport::memory::Shape;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 crate::scenarios! {
     a_session_sees_its_write_at_a_node_that_has_missed_a_split_and_a_merge,
     a_session_is_not_sent_to_a_child_that_was_merged_before_its_write,
+    the_token_of_a_transaction_knows_a_merge_that_its_coordinator_has_missed,
     replicas_that_have_missed_a_split_refuse_every_read_and_others_answer,
     a_node_makes_the_child_of_a_missed_split_from_its_own_log,
     the_last_node_answers_eventual_reads_although_it_has_missed_a_split,
+    the_last_node_denies_no_row_of_a_merge_that_it_has_missed,
     a_client_reaches_a_new_partition_in_two_seconds_without_its_first_node,
+    an_old_map_leads_to_a_keyspace_that_was_dropped_and_created_again,
+    a_client_learns_that_it_has_created_a_keyspace_although_its_first_node_hears_nothing,
     only_a_node_in_contact_denies_a_keyspace,
+    a_node_with_congested_links_denies_a_keyspace,
 }
 
 /// The split leaves two of them on each side.
@@ -76,6 +82,16 @@ fn count(prefix: &'static str, options: v1::ReadOptions) -> Op {
 
 fn scan(prefix: &'static str, options: v1::ReadOptions) -> Op {
     Op::Scan(v1::ScanRequest { prefix: prefix.into(), options: Some(options), ..Default::default() })
+}
+
+/// The next request of a watch that has begun.
+fn watch(prefix: &'static str) -> Op {
+    let query = v1::ChangesQuery { after: Some(v1::ChangesPosition::default()), ..Default::default() };
+    Op::Watch(op::Watch { prefix: prefix.into(), query, ..Default::default() })
+}
+
+fn keyspace(name: &str) -> v1::CreateKeyspaceRequest {
+    v1::CreateKeyspaceRequest { name: name.into(), ..Default::default() }
 }
 
 impl Cluster {
@@ -140,10 +156,10 @@ fn a_session_sees_its_write_at_a_node_that_has_missed_a_split_and_a_merge() {
 /// The writer has the map from before the split, and the reader that from before the merge.
 fn a_session_is_not_sent_to_a_child_that_was_merged_before_its_write() {
     with_cluster(async |cluster| {
-        let writer = crate::gateways::router(&cluster.world).await;
+        let writer = router(&cluster.world).await;
         let child = cluster.split().await;
         sleep(SECOND).await;
-        cluster.world.isolate(cluster.absent, crate::faults::Way::Both);
+        cluster.world.isolate(cluster.absent, Way::Both);
         sleep(3 * SECOND).await;
         cluster.merge().await;
 
@@ -158,6 +174,41 @@ fn a_session_is_not_sent_to_a_child_that_was_merged_before_its_write() {
         cluster.world.heal();
         sleep(3 * SECOND).await;
         assert_eq!(cluster.get_at_absent(session).await.unwrap(), "new");
+    });
+}
+
+fn the_token_of_a_transaction_knows_a_merge_that_its_coordinator_has_missed() {
+    with_cluster(async |cluster| {
+        let world = &cluster.world;
+        cluster.operator.admin().create_keyspace(keyspace("anchor")).await.unwrap();
+        world.until_stable().await;
+        let anchor = world.partition_of("anchor");
+        let leader = world.leader_of(anchor).unwrap();
+        let successor = world.node(cluster.absent).partition(anchor).unwrap().group().replica().id;
+        if leader != cluster.absent {
+            world.on(leader, world.node(leader).partition(anchor).unwrap().group().transfer(successor)).await.unwrap();
+        }
+
+        world.withheld().begin(cluster.absent, Updates::Maps);
+        cluster.split().await;
+        cluster.merge().await;
+
+        let write = |keyspace: &str| {
+            let put = v1::batch_item::Op::Put(v1::PutRequest { key: "x".into(), ..Default::default() });
+            v1::KeyedItem { keyspace: keyspace.into(), item: Some(v1::BatchItem { op: Some(put) }) }
+        };
+        let request = v1::TransactRequest { writes: vec![write("anchor"), write("default")], ..Default::default() };
+        let answer = cluster
+            .ask(cluster.absent, None, Op::Transact(op::Transact { request, ..Default::default() }))
+            .await
+            .unwrap();
+        let Answer::Transact(reply) = answer else { unreachable!() };
+
+        let old_map = world.node(cluster.absent).routing().map();
+        assert_eq!(old_map.partition(cluster.parent).unwrap().epoch.bounds, 1);
+        let token = SessionToken::decode(reply.info.unwrap().session_token).unwrap();
+        assert_eq!(token.map_version(), old_map.version());
+        assert_eq!(token.epochs().collect::<Vec<_>>(), [(cluster.parent, 3)]);
     });
 }
 
@@ -177,6 +228,11 @@ fn replicas_that_have_missed_a_split_refuse_every_read_and_others_answer() {
                 }
             }
             cluster.check_all_rows_at_absent(&options).await;
+        }
+
+        for (partition, key) in [(cluster.parent, "a"), (child, "x")] {
+            let answer = cluster.ask(cluster.absent, Some(partition), watch(key)).await;
+            assert_eq!(answer.unwrap_err().reason, Reason::TooStale);
         }
     });
 }
@@ -217,6 +273,63 @@ fn the_last_node_answers_eventual_reads_although_it_has_missed_a_split() {
     });
 }
 
+/// The rows of the right partition come to the left one in a log entry, which this node lacks.
+fn the_last_node_denies_no_row_of_a_merge_that_it_has_missed() {
+    with_cluster(async |cluster| {
+        cluster.split().await;
+        sleep(SECOND).await;
+        cluster.world.withheld().begin(cluster.absent, Updates::Logs);
+        cluster.merge().await;
+        sleep(SECOND).await;
+        for n in &cluster.others {
+            cluster.world.crash(*n, Lose::All).await;
+        }
+        sleep(3 * SECOND).await;
+
+        let eventual = || level(Consistency::Eventual);
+        let left = cluster.ask(cluster.absent, None, get("a", eventual())).await;
+        assert!(matches!(&left, Ok(Answer::Get(reply)) if reply.found), "{left:?}");
+        for read in [get("x", eventual()), scan("x", eventual()), count("", eventual())] {
+            let answer = cluster.ask(cluster.absent, None, read).await;
+            assert!(answer.is_err(), "{answer:?}");
+        }
+    });
+}
+
+fn an_old_map_leads_to_a_keyspace_that_was_dropped_and_created_again() {
+    with_cluster(async |Cluster { world, operator, .. }| {
+        let name = || "twice".to_owned();
+        operator.admin().create_keyspace(keyspace(&name())).await.unwrap();
+        let [reader, writer, counter] = [router(&world).await, router(&world).await, router(&world).await];
+        operator.admin().drop_keyspace(&name()).await.unwrap();
+        operator.admin().create_keyspace(keyspace(&name())).await.unwrap();
+        world.until_stable().await;
+
+        let began = Instant::now();
+        let deadline = began + 5 * SECOND;
+        let mut get = Op::Get(v1::GetRequest { keyspace: name(), key: "x".into(), options: None });
+        let read = reader.execute_op(&mut get, deadline).await;
+        assert!(matches!(&read, Ok(Answer::Get(reply)) if !reply.found), "{read:?}");
+        let mut put = Op::Put(v1::PutRequest { keyspace: name(), key: "x".into(), ..Default::default() });
+        writer.execute_op(&mut put, deadline).await.unwrap();
+
+        // A count may have read a part of the old keyspace, so it has to begin again.
+        let count = Op::Count(v1::CountRequest { keyspace: name(), ..Default::default() });
+        let count_all = async || counter.execute_op(&mut count.clone(), deadline).await;
+        assert!(count_all().await.unwrap_err().is_retryable());
+        assert!(matches!(count_all().await, Ok(Answer::Count(reply)) if reply.count == 1));
+        assert!(began.elapsed() < SECOND);
+    });
+}
+
+fn a_client_learns_that_it_has_created_a_keyspace_although_its_first_node_hears_nothing() {
+    with_cluster(async |cluster| {
+        let client = connect(&cluster.world, &[cluster.absent, cluster.others[0]]).await;
+        cluster.world.isolate(cluster.absent, Way::To);
+        assert!(client.admin().create_keyspace(keyspace("new")).await.unwrap().created);
+    });
+}
+
 fn a_client_reaches_a_new_partition_in_two_seconds_without_its_first_node() {
     for way in FirstNodeLost::WAYS {
         for (member, change) in FirstNodeLost::CHANGES.into_iter().enumerate() {
@@ -252,4 +365,20 @@ fn only_a_node_in_contact_denies_a_keyspace() {
             }
         });
     }
+}
+
+fn a_node_with_congested_links_denies_a_keyspace() {
+    with_cluster(async |cluster| {
+        let leader = cluster.world.leader_of(cluster.parent).unwrap();
+        let thin = Shape { bytes_per_s: 100_000, ..Shape::delay(Duration::from_millis(1)) };
+        for to in 1..=3 {
+            cluster.world.network().shape(NodeId(leader), NodeId(to), thin);
+        }
+
+        let large = v1::PutRequest { key: "a".into(), value: vec![0; 1_000_000].into(), ..Default::default() };
+        let _late = cluster.ask(leader, None, Op::Put(large)).await;
+
+        let unknown = Op::Get(v1::GetRequest { keyspace: "new".into(), key: "x".into(), options: None });
+        assert_eq!(cluster.ask(leader, None, unknown).await.unwrap_err().reason, Reason::KeyspaceUnknown);
+    });
 }
