@@ -64,6 +64,25 @@ mod tests {
     }
 
     #[test]
+    fn a_split_hides_no_flipped_bit() {
+        for (layout, is_sorted) in [(Layout::Ordered, false), (Layout::Hashed, false), (Layout::Hashed, true)] {
+            let at = [100; 8];
+            for key in 0..200_u8 {
+                let mut halves = [store(), store()];
+                halves[0].flip_bit(&[key], false);
+                let mut next = is_sorted.then(bytes::Bytes::new);
+                while let Some(from) = next {
+                    next = halves[0].state.table.sort_for_split(&at, &from).map(bytes::Bytes::copy_from_slice);
+                }
+
+                halves[1].state.table = halves[0].state.table.split_off(&at, layout);
+                let holder = halves.iter().find(|half| half.state.table.get(&[key]).is_some()).unwrap();
+                assert!(bad_blocks(holder) > 0, "{layout:?}, {is_sorted}, {key}");
+            }
+        }
+    }
+
+    #[test]
     fn a_snapshot_notices_a_flipped_bit_before_its_end() {
         for is_flipped in [false, true] {
             let mut store = store();

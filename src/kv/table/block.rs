@@ -321,6 +321,7 @@ impl Block {
 
     /// Copies the small rows to new buffers, [by their sides](super::sides) in a hashed split at this position.
     pub(super) fn sort_for_split(&mut self, at: &[u8]) {
+        let mut sums = self.first_sums_of_part();
         let mut old = std::mem::take(&mut self.buffers);
         let mut moving = Vec::new();
         for leaf in &mut self.leaves {
@@ -334,7 +335,6 @@ impl Block {
             }
         }
         let staying_end = self.buffers.seal();
-        let mut sums = Sums::default();
         for place in moving {
             let (key, row) = old.get(*place).parts();
             sums += Sums::of(key, Probe::new(key).crc, row);
@@ -347,8 +347,9 @@ impl Block {
     /// Divides the rows between two blocks with the same lower bound: the two sides of a hashed split at this position.
     pub(super) fn partition(mut self, at: &[u8]) -> [Self; 2] {
         self.buffers.sides.take_if(|sides| *sides.at != *at);
+        let moving = self.buffers.sides.as_ref().map_or_else(|| self.first_sums_of_part(), |sides| sides.moving);
         let mut parts = self.buffers.take_sides().map(|buffers| Self { buffers, ..Self::new(self.lower().into()) });
-        parts[MOVES].sums = self.buffers.sides.as_ref().map_or_else(Sums::default, |sides| sides.moving);
+        parts[MOVES].sums = moving;
         for leaf in &self.leaves {
             if self.buffers.sides.is_none() {
                 leaf.places().iter().for_each(|place| self.buffers.prefetch(*place, 2));
@@ -408,13 +409,16 @@ impl Block {
         let first = self.bounds.floor(key);
         let mut right = Self::of(self.bounds.split_off(first), self.leaves.split_off(first));
         move_rows(&mut right.leaves, &mut self.buffers, &mut right.buffers);
-        // The digest needs a look at each row, so it is computed for the lighter side.
+
         let all = self.sums;
-        let is_right_lighter = right.buffers.bytes() < self.buffers.bytes();
-        let (lighter, other) = if is_right_lighter { (&mut right, &mut *self) } else { (&mut *self, &mut right) };
-        lighter.sums = lighter.added_up();
-        other.sums = all;
-        other.sums -= lighter.sums;
+        right.sums = right.added_up();
+        self.sums -= right.sums;
+        if self.added_up() != self.sums {
+            right.sums.mark_as_damaged();
+            self.sums = all;
+            self.sums -= right.sums;
+        }
+
         self.merge_leaf_if_small(first - 1);
         right.merge_leaf_if_small(0);
         self.compact_if_sparse();
@@ -467,6 +471,15 @@ impl Block {
             self.buffers.sides = None;
             self.sums = self.added_up();
         }
+    }
+
+    /// The sums to which the rows of a new part of this block are added.
+    fn first_sums_of_part(&self) -> Sums {
+        let mut sums = Sums::default();
+        if self.added_up() != self.sums {
+            sums.mark_as_damaged();
+        }
+        sums
     }
 
     /// The sums, computed from the rows.

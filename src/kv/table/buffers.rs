@@ -107,11 +107,6 @@ impl Buffers {
         self.used - self.dead
     }
 
-    /// Bytes of all rows that are not dead.
-    pub(super) fn bytes(&self) -> usize {
-        self.live_bytes() + self.large.iter().flatten().map(|row| row.bytes().len()).sum::<usize>()
-    }
-
     pub(super) fn dead_bytes(&self) -> usize {
         self.dead
     }

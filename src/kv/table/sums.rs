@@ -19,6 +19,12 @@ pub(super) struct Sums {
 }
 
 impl Sums {
+    /// Makes new sums disagree with their rows, because these come from a damaged block. Otherwise a row that has changed in
+    /// memory would pass for a sound one from now on.
+    pub(super) const fn mark_as_damaged(&mut self) {
+        self.digest = self.digest.wrapping_add(1);
+    }
+
     /// The sums of one row. `key_crc` is the key's CRC-32.
     pub(super) fn of(key: &[u8], key_crc: u32, row: RowRef<'_>) -> Self {
         let bytes = (key.len() + row.value.len()) as u64;
