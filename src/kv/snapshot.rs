@@ -315,6 +315,8 @@ pub struct Restore {
     horizons: Option<Horizons>,
     /// Number of rows and digest, from the last frame.
     end: Option<(u64, u64)>,
+    /// Whether each frame's rows and changes are dropped once they are checked.
+    is_check: bool,
 }
 
 #[derive(Debug)]
@@ -331,6 +333,12 @@ impl Restore {
     #[must_use]
     pub fn new() -> Self {
         Self::default()
+    }
+
+    /// A restore that checks the frames and keeps no rows. Its result owns no keys, and so refuses every request.
+    #[must_use]
+    pub fn checking() -> Self {
+        Self { is_check: true, ..Self::default() }
     }
 
     /// Takes the next bytes of the snapshot, in pieces of any length. Rows are copied out of them.
@@ -360,6 +368,10 @@ impl Restore {
             self.take_frame(&bytes[taken..taken + length])?;
             self.frame_at += length as u64;
             taken += length;
+            if self.is_check {
+                self.table = Table::default();
+                self.changes.clear();
+            }
         }
         Ok(taken)
     }
@@ -371,6 +383,21 @@ impl Restore {
         let (Some(mut header), Some((rows, digest)), true) = (self.header, self.end, self.pending.is_empty()) else {
             return fail("the snapshot ends too early".to_owned());
         };
+        if self.is_check {
+            let Header { mut bounds, sessions, .. } = header;
+            bounds.set_sealed(Some(u64::MAX));
+            let sessions = Sessions::new(*sessions.limits(), 0);
+            return Ok(State {
+                bounds,
+                table: self.table,
+                sessions,
+                applied: 0,
+                last_version: 0,
+                extra: None,
+                records: Records::default(),
+            });
+        }
+
         if rows != self.table.len() {
             return fail(format!("it should have {} and has {}", counted(rows, "row"), self.table.len()));
         }

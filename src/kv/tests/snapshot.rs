@@ -162,6 +162,24 @@ fn a_restored_store_is_the_same_store() {
 }
 
 #[test]
+fn a_check_finds_damage_and_leaves_a_store_that_refuses_reads() {
+    let check = |bytes: &[u8]| {
+        let mut checking = Restore::checking();
+        checking.feed(bytes).and_then(|()| checking.finish())
+    };
+    let whole = frozen(&mut sample(), 1).concat();
+    let placeholder = check(&whole).unwrap();
+    assert_eq!(placeholder.rows(), 0);
+    assert!(placeholder.get(&"a".into()).is_err());
+
+    for at in 0..whole.len() {
+        let mut damaged = whole.clone();
+        damaged[at] ^= 1;
+        assert!(check(&damaged).is_err() && check(&whole[..at]).is_err(), "{at}");
+    }
+}
+
+#[test]
 fn an_empty_store_has_a_snapshot() {
     let chunks = frozen(&mut Log::new(Layout::Hashed, Span::all()), 100);
     assert_eq!(chunks.len(), 2);

@@ -244,6 +244,17 @@ impl PartitionMachine {
         self.wake_all();
     }
 
+    fn restorer_with(&self, restore: kv::Restore) -> Box<dyn Restorer<Self>> {
+        Box::new(PartitionRestorer {
+            restore,
+            bytes: 0,
+            new_children: Arc::clone(&self.new_children),
+            watchers: Arc::clone(&self.watchers),
+            lock_waits: Arc::clone(&self.lock_waits),
+            loaded: Arc::clone(&self.loaded),
+        })
+    }
+
     fn wake_all(&self) {
         self.watchers.wake_all();
         self.lock_waits.wake();
@@ -328,14 +339,11 @@ impl Machine for PartitionMachine {
     }
 
     fn restorer(&self) -> Box<dyn Restorer<Self>> {
-        Box::new(PartitionRestorer {
-            restore: kv::Restore::new(),
-            bytes: 0,
-            new_children: Arc::clone(&self.new_children),
-            watchers: Arc::clone(&self.watchers),
-            lock_waits: Arc::clone(&self.lock_waits),
-            loaded: Arc::clone(&self.loaded),
-        })
+        self.restorer_with(kv::Restore::new())
+    }
+
+    fn checker(&self) -> Option<Box<dyn Restorer<Self>>> {
+        Some(self.restorer_with(kv::Restore::checking()))
     }
 
     fn installed(&self) {

@@ -155,7 +155,9 @@ impl Receiving {
         if !place.admitted(size, Instant::now() + HOLD).await {
             return Ok(Stage::Waiting(place));
         }
-        Ok(Stage::Running(IncomingSnapshot::begin(&*self.cell, &self.snapshots).await?, place))
+
+        let decoding = place.choose_decoding(self.cell.snapshot_bytes());
+        Ok(Stage::Running(IncomingSnapshot::begin(&*self.cell, &self.snapshots, decoding).await?, place))
     }
 
     fn size_of(&self, first: &SnapshotPiece) -> Size {

@@ -2,13 +2,16 @@
 //!
 //! A snapshot is decoded beside the old rows of its replica. So a node that returns could need twice its memory, if it
 //! took all its snapshots at once. Each transfer has a [`Place`] in one line, and is admitted when it fits into the free
-//! memory together with those before it.
+//! memory together with those before it. If the transfers need over half of that memory, a snapshot is only stored at
+//! first, and decoded after the old rows are freed.
 //!
 //! Invariants:
 //! * One transfer is always admitted, so that a full node can catch up. A stalled one does not count as this one.
 //! * No transfer takes the memory that an earlier one waits for, while the sender of that one keeps asking.
+//! * A few small snapshots pass the line. They need next to no memory, and their partitions may have no quorum without them.
 //! * The placement driver's snapshot never waits. It is small, and the node may need it for all else.
 
+use super::snapshots::Decoding;
 use meridian_base::key::{DRIVER, PartitionId};
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
@@ -21,6 +24,9 @@ use tokio::{
 pub(crate) const STALLED_AFTER: Duration = Duration::from_secs(60);
 /// A waiting transfer lets later ones pass when its sender has not asked for this long.
 const ABSENT_AFTER: Duration = Duration::from_secs(5);
+/// A snapshot of up to this size is admitted while fewer than [`SMALL_TRANSFERS_MAX`] transfers run.
+const SMALL_BYTES: u64 = if cfg!(test) { 5 } else { 16 << 10 };
+const SMALL_TRANSFERS_MAX: usize = 16;
 /// The size that is assumed if a sender before release 0.6 says none. By default, no partition grows larger.
 const UNKNOWN_BYTES: u64 = 1 << 30;
 
@@ -59,6 +65,7 @@ const fn memory_of(bytes: u64) -> u64 {
 
 struct Transfer {
     size: Size,
+    decoding: Decoding,
     received: u64,
     since: Instant,
     /// When its sender last asked. Once it is admitted: when it last took bytes.
@@ -81,6 +88,10 @@ impl Transfer {
         bytes.saturating_sub(self.received)
     }
 
+    const fn is_small(&self) -> bool {
+        matches!(self.size, Size::Known(..=SMALL_BYTES))
+    }
+
     fn is_asked_for(&self) -> bool {
         self.moved_at.elapsed() < ABSENT_AFTER
     }
@@ -99,7 +110,8 @@ struct Line {
 
 impl Line {
     fn held_bytes(&self) -> u64 {
-        self.running.values().map(|transfer| memory_of(transfer.received)).sum()
+        let decoded = self.running.values().filter(|transfer| transfer.decoding == Decoding::OnArrival);
+        decoded.map(|transfer| memory_of(transfer.received)).sum()
     }
 
     fn waiting_before(&self, number: u64) -> impl Iterator<Item = &Transfer> {
@@ -107,6 +119,10 @@ impl Line {
     }
 
     fn has_room_for(&self, number: u64) -> bool {
+        if self.waiting.get(&number).is_some_and(Transfer::is_small) && self.running.len() < SMALL_TRANSFERS_MAX {
+            return true;
+        }
+
         let is_idle = self.running.values().all(|transfer| transfer.moved_at.elapsed() >= STALLED_AFTER);
         if is_idle && self.waiting_before(number).next().is_none() {
             return true;
@@ -157,7 +173,7 @@ impl Intake {
         line.next_number += 1;
         let now = Instant::now();
         let part = if group == DRIVER { &mut line.running } else { &mut line.waiting };
-        part.insert(number, Transfer { size, received: 0, since: now, moved_at: now });
+        part.insert(number, Transfer { size, decoding: Decoding::OnArrival, received: 0, since: now, moved_at: now });
         Place { intake: Arc::clone(self), number }
     }
 }
@@ -196,6 +212,16 @@ impl Place {
             line.running.insert(self.number, admitted);
         }
         has_room
+    }
+
+    /// Decides how an admitted snapshot replaces a state of `present` bytes. Half of the free memory is left to clients.
+    pub(crate) fn choose_decoding(&self, present: u64) -> Decoding {
+        let mut line = self.intake.line.lock();
+        let need = line.running.values().map(Transfer::need).fold(0, u64::saturating_add);
+        let decoding = if present > 0 && need > line.budget / 2 { Decoding::FromFile } else { Decoding::OnArrival };
+
+        line.running.entry(self.number).and_modify(|running| running.decoding = decoding);
+        decoding
     }
 
     /// Whether at least `count` transfers wait before this one.
@@ -301,6 +327,26 @@ mod tests {
         assert!(last.ask(Size::Known(9)));
         assert!(!stalled.is_unused() && absent.is_unused());
         assert!(!absent.ask(Size::Known(9)));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn old_rows_are_freed_first_if_transfers_need_half_of_the_free_memory() {
+        let intake = with_free(1_000);
+        let (first, _) = offer(&intake, 400);
+        assert_eq!(first.choose_decoding(400), Decoding::OnArrival);
+
+        let (second, _) = offer(&intake, 100);
+        assert_eq!([0, 100].map(|present| second.choose_decoding(present)), [Decoding::OnArrival, Decoding::FromFile]);
+        second.count(100);
+        assert_eq!(intake.incoming().held_bytes, 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_few_small_snapshots_wait_for_no_other() {
+        let intake = with_free(0);
+        let _large = [900, 900].map(|bytes| offer(&intake, bytes));
+        let _small = [SMALL_BYTES; 20].map(|bytes| offer(&intake, bytes));
+        assert_eq!(intake.incoming().running as usize, SMALL_TRANSFERS_MAX);
     }
 
     #[tokio::test(start_paused = true)]

@@ -15,6 +15,7 @@ use parking_lot::Mutex;
 use std::{
     any::Any,
     collections::BTreeMap,
+    io,
     sync::atomic::{AtomicBool, AtomicU64, Ordering},
 };
 use tokio::{
@@ -86,6 +87,12 @@ pub trait Machine: Send + Sync + Sized + 'static {
 
     /// Creates a restorer, which builds a machine like this one from a snapshot.
     fn restorer(&self) -> Box<dyn Restorer<Self>>;
+
+    /// Creates a restorer that checks a snapshot without keeping its state. Its result is a placeholder that refuses all reads.
+    /// `None`: the state is so small that it always fits twice.
+    fn checker(&self) -> Option<Box<dyn Restorer<Self>>> {
+        None
+    }
 
     /// Called when this machine, which was built from a snapshot, has replaced the one before. No reader sees it earlier.
     /// Wake waiting readers here, and not in [`Restorer::finish`]: they would still find the old state then.
@@ -187,6 +194,10 @@ pub(crate) enum SnapshotStep {
 /// A machine that was built from a snapshot and is not in use yet.
 pub(crate) type Restored = Box<dyn Any + Send>;
 
+fn machine_of<M: Machine>(restored: Restored) -> M {
+    *restored.downcast::<M>().expect("a restorer of this cell makes machines of its type")
+}
+
 /// [`Restorer`] without the type of its machine.
 pub(crate) trait AnyRestorer: Send {
     /// See [`Restorer::feed`].
@@ -225,6 +236,16 @@ pub(crate) trait AnyMachine: Send + Sync + 'static {
     fn restorer(&self) -> Box<dyn AnyRestorer>;
     /// Replaces the machine by `restored`, which has applied everything up to `at`.
     fn replace(&self, restored: Restored, at: LogPosition);
+    /// See [`Machine::checker`].
+    fn checker(&self) -> Option<Box<dyn AnyRestorer>>;
+    /// As [`Self::replace`], but drops the old machine before `restore` builds the new one. Readers wait meanwhile. Only after an
+    /// error do they see the placeholder.
+    fn rebuild(
+        &self,
+        placeholder: Restored,
+        restore: Box<dyn FnOnce() -> io::Result<Restored>>,
+        at: LogPosition,
+    ) -> io::Result<()>;
     /// The number of times that the machine was replaced.
     fn generation(&self) -> u64;
     /// See [`Machine::bytes`].
@@ -359,7 +380,7 @@ impl<M: Machine> AnyMachine for MachineCell<M> {
     }
 
     fn replace(&self, restored: Restored, at: LogPosition) {
-        let machine = *restored.downcast::<M>().expect("a restorer of this cell makes machines of its type");
+        let machine = machine_of(restored);
         let replaced = {
             let mut state = self.state.write();
             state.generation += 1;
@@ -371,6 +392,33 @@ impl<M: Machine> AnyMachine for MachineCell<M> {
         self.applied_index.reach(at.index);
         // Outside the lock, because dropping a large state takes time.
         meridian_env::blocking(|| drop(replaced));
+    }
+
+    fn checker(&self) -> Option<Box<dyn AnyRestorer>> {
+        Some(Box::new(ErasedRestorer(self.state.read().machine.checker()?)))
+    }
+
+    fn rebuild(
+        &self,
+        placeholder: Restored,
+        restore: Box<dyn FnOnce() -> io::Result<Restored>>,
+        at: LogPosition,
+    ) -> io::Result<()> {
+        let mut state = self.state.write();
+        self.state.long(state.summary(), || {
+            state.generation += 1;
+            state.applied = LogPosition::default();
+            state.machine = machine_of(placeholder);
+
+            state.machine = machine_of(restore()?);
+            state.applied = at;
+            state.machine.installed();
+            io::Result::Ok(())
+        })?;
+        drop(state);
+
+        self.applied_index.reach(at.index);
+        Ok(())
     }
 
     fn generation(&self) -> u64 {

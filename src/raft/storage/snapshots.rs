@@ -4,7 +4,8 @@
 //! * A stored snapshot is replaced only by a newer one. If a received snapshot was installed while another was being
 //!   taken, the one that was taken is dropped. Otherwise the log, which was purged up to the newer one, could not be
 //!   replayed.
-//! * A received snapshot is decoded completely before openraft gets it, and stored before it replaces the machine.
+//! * A received snapshot is decoded or checked completely before openraft gets it, and stored before the old machine is dropped.
+//!   So after a crash the replica has either its old files or the new snapshot.
 //! * A received snapshot is not stored while the machine allows no snapshot of its own, because the log is purged after
 //!   either.
 //! * Nothing is stored after [`ReplicaSnapshots::close`].
@@ -76,6 +77,16 @@ pub(crate) type Snapshot = SnapshotOf<Types, Content>;
 pub(crate) struct Received {
     writer: Box<dyn SnapshotWriter>,
     restored: Restored,
+    decoding: Decoding,
+}
+
+/// When the rows of a received snapshot come into memory.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Decoding {
+    /// As they arrive, beside the old rows, which go on serving reads.
+    OnArrival,
+    /// From the stored file, after the old rows are freed. Until then, the restored machine is a placeholder.
+    FromFile,
 }
 
 /// The snapshot of the state that a replica began with, while it is not durable.
@@ -453,14 +464,22 @@ impl ReplicaSnapshots {
                 cell.replace(self.decode(handle, ChunkDecoder::new(cell.restorer())).await?, at);
                 *self.stored_meta.lock() = Some(meta.clone());
             }
-            Content::Received(Received { writer, restored }) => {
+            Content::Received(Received { writer, restored, decoding }) => {
                 cell.freezable().await;
                 let _turn = self.replacing.lock().await;
                 if self.is_closed() {
                     return Err(io::Error::other("the replica is stopping"));
                 }
-                self.finish(writer, meta).await?;
-                cell.replace(restored, at);
+
+                let handle = self.finish(writer, meta).await?;
+                match decoding {
+                    Decoding::OnArrival => cell.replace(restored, at),
+                    Decoding::FromFile => {
+                        let decoder = ChunkDecoder::new(cell.restorer());
+                        cell.rebuild(restored, Box::new(move || decode_rest(&handle, 0, decoder)), at)?;
+                    }
+                }
+
                 self.received.fetch_add(1, Ordering::Relaxed);
                 metrics::counter!(telemetry::RAFT_SNAPSHOTS_INSTALLED_TOTAL).increment(1);
                 tracing::info!(partition = %self.group, index = at.index, "{}", telemetry::SNAPSHOT_INSTALLED);
@@ -480,14 +499,15 @@ impl ReplicaSnapshots {
             tokio::time::sleep(self.store.read_time()).await;
             offset = decode_piece(&handle, offset, &mut decoder)?;
         }
-        self.io(move || {
-            while offset < handle.len {
-                offset = decode_piece(&handle, offset, &mut decoder)?;
-            }
-            decoder.finish().map_err(damaged)
-        })
-        .await
+        self.io(move || decode_rest(&handle, offset, decoder)).await
     }
+}
+
+fn decode_rest(handle: &SnapshotHandle, mut offset: u64, mut decoder: ChunkDecoder) -> io::Result<Restored> {
+    while offset < handle.len {
+        offset = decode_piece(handle, offset, &mut decoder)?;
+    }
+    decoder.finish().map_err(damaged)
 }
 
 /// Returns the offset of the next piece.
@@ -507,6 +527,7 @@ pub(crate) struct IncomingSnapshot {
     snapshots: Arc<ReplicaSnapshots>,
     writer: Option<Box<dyn SnapshotWriter>>,
     decoder: ChunkDecoder,
+    decoding: Decoding,
     /// Number of bytes received.
     pub offset: u64,
 }
@@ -516,9 +537,16 @@ impl IncomingSnapshot {
     ///
     /// # Errors
     /// When the store cannot begin one.
-    pub(crate) async fn begin(cell: &dyn AnyMachine, snapshots: &Arc<ReplicaSnapshots>) -> io::Result<Self> {
+    pub(crate) async fn begin(
+        cell: &dyn AnyMachine,
+        snapshots: &Arc<ReplicaSnapshots>,
+        wanted: Decoding,
+    ) -> io::Result<Self> {
         let writer = Some(snapshots.create().await?);
-        Ok(Self { snapshots: Arc::clone(snapshots), writer, decoder: ChunkDecoder::new(cell.restorer()), offset: 0 })
+        let checker = cell.checker().filter(|_| wanted == Decoding::FromFile);
+        let decoding = if checker.is_some() { wanted } else { Decoding::OnArrival };
+        let decoder = ChunkDecoder::new(checker.unwrap_or_else(|| cell.restorer()));
+        Ok(Self { snapshots: Arc::clone(snapshots), writer, decoder, decoding, offset: 0 })
     }
 
     /// Takes the next piece.
@@ -538,10 +566,10 @@ impl IncomingSnapshot {
     /// # Errors
     /// When content is missing or damaged.
     pub(crate) async fn finish(self) -> io::Result<Content> {
-        let (writer, decoder) = (self.writer, self.decoder);
+        let Self { writer, decoder, decoding, .. } = self;
         let writer = writer.ok_or_else(|| io::Error::other("receiving has failed before"))?;
         // With millions of rows this takes seconds, for which it must not block a thread of the async runtime.
         let restored = self.snapshots.io(move || decoder.finish().map_err(damaged)).await?;
-        Ok(Content::Received(Received { writer, restored }))
+        Ok(Content::Received(Received { writer, restored, decoding }))
     }
 }

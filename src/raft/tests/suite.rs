@@ -5,7 +5,7 @@ use crate::{
     storage::{
         log::{Log, entry_size},
         machine::{AnyMachine, LogPosition, MachineCell},
-        snapshots::{Content, IncomingSnapshot, ReplicaSnapshots, Snapshot},
+        snapshots::{Content, Decoding, IncomingSnapshot, ReplicaSnapshots, Snapshot},
         state_machine::StateMachine,
         taker::SnapshotTaker,
     },
@@ -60,7 +60,7 @@ impl RaftStateMachine<Types> for PiecewiseReceiver {
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, content: Content) -> io::Result<()> {
         let Content::Stored(handle) = content else { return Err(io::Error::other("already received")) };
-        let mut incoming = IncomingSnapshot::begin(&*self.cell, &self.snapshots).await?;
+        let mut incoming = IncomingSnapshot::begin(&*self.cell, &self.snapshots, Decoding::OnArrival).await?;
         while incoming.offset < handle.len {
             incoming.feed(self.snapshots.read(&handle, incoming.offset, 3).await?).await?;
         }

@@ -131,6 +131,31 @@ async fn a_member_with_a_smaller_limit_stops_the_writes_and_starts_again_within_
     assert!(peak_bytes(&fleet, 1) <= peak_bytes_max(LIMIT_MIB), "{} MiB at the start", peak_bytes(&fleet, 1) / MIB);
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
+async fn a_follower_never_holds_the_rows_of_a_large_partition_twice() {
+    const ROW_BYTES: usize = 16_000;
+    const ROWS: usize = 8_000;
+    let mut fleet = Fleet::start(3, &["--split-bytes", "1GiB", "--set", "raft.log_bytes_max=4MiB"]).await;
+    let rows = fleet.client().await.keyspace("default");
+    load(&rows, ROW_BYTES, ROWS).await;
+    fleet.healthy().await;
+
+    fleet.kill([2]);
+    for _ in 0..4 {
+        load(&rows, ROW_BYTES, ROWS).await;
+    }
+    fleet.start_alone(2, &["--set", "memory.bytes_max=170MiB"]);
+    eventually(PATIENCE, "a ready node", || async {
+        let answer = page(&fleet, 2, "/readyz");
+        answer.ends_with("ok\n").then_some(()).ok_or(answer)
+    })
+    .await;
+
+    assert!(fleet.log_of(2).contains(meridian::telemetry::SNAPSHOT_INSTALLED));
+    assert!(peak_bytes(&fleet, 2) < (2 * ROWS * ROW_BYTES) as u64, "{} MiB", peak_bytes(&fleet, 2) / MIB);
+}
+
 #[tokio::test]
 async fn unclean_starts_are_named_until_a_clean_one_and_the_process_has_its_metrics() {
     let mut fleet = Fleet::start(1, &[]).await;

@@ -12,12 +12,13 @@ use meridian_placement::{
     diagnosis::{Finding, Kind},
 };
 use meridian_proto::{op::Op, v1};
-use meridian_raft::RaftConfig;
+use meridian_raft::{Incoming, RaftConfig};
 use std::{collections::BTreeSet, time::Duration};
 use tokio::time::{Instant, sleep};
 
 crate::scenarios! {
     a_returning_node_takes_only_the_snapshots_that_fit_into_its_memory,
+    a_crash_in_a_catch_up_without_free_memory_loses_nothing,
     the_doctor_names_a_node_whose_snapshots_wait_for_memory,
     a_new_replica_gets_no_rows_from_before_a_split,
     a_new_replica_gets_no_deleted_rows,
@@ -129,6 +130,44 @@ fn a_returning_node_takes_only_the_snapshots_that_fit_into_its_memory() {
             world.until_stable().await;
         });
     }
+}
+
+fn a_crash_in_a_catch_up_without_free_memory_loses_nothing() {
+    let mut settings = short_logs(1 << 20);
+    settings.raft.free_memory_max = 0;
+    simulate(4, settings, async |world| {
+        world.form(3).await;
+        let mut rows = Rows::create(&world, 1, 20).await;
+        // Node 3 then has its rows in a snapshot.
+        rows.write(2 * rows.count()).await;
+        let id = rows.ids()[0];
+        let rows_at_3 = || Some(world.node(3).partition(id)?.group().read(|machine, _| machine.store().rows()));
+
+        let until = async |holds: fn(Incoming) -> bool| {
+            let deadline = Instant::now() + 30 * SECOND;
+            while !holds(world.node(3).incoming_snapshots()) {
+                assert!(Instant::now() < deadline, "a snapshot is under way");
+                sleep(SECOND / 1_000).await;
+            }
+        };
+
+        // During the transfer, and while the log is purged behind the new snapshot.
+        for ms_after_end in [None, Some(0), Some(2), Some(20)] {
+            rows.overwrite_without_node_3().await;
+            until(|incoming| incoming.done_bytes > 0).await;
+            assert_eq!(world.node(3).incoming_snapshots().held_bytes, 0, "the new rows are only in the file");
+            assert_eq!(rows_at_3(), Some(20));
+
+            if let Some(ms) = ms_after_end {
+                until(|incoming| incoming.running == 0).await;
+                sleep(Duration::from_millis(ms)).await;
+            }
+            world.crash(3, Lose::All).await;
+            world.restart(3);
+            world.until_stable().await;
+            assert_eq!(rows_at_3(), Some(20));
+        }
+    });
 }
 
 fn the_doctor_names_a_node_whose_snapshots_wait_for_memory() {
