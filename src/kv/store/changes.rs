@@ -142,6 +142,12 @@ impl Store {
         self.state.table.history().map_or(0, |history| history.bytes_after(version, bytes_max))
     }
 
+    /// Whether this replica may have given up changes after this version that other replicas still have.
+    #[must_use]
+    pub fn is_history_shortened_after(&self, version: Version) -> bool {
+        self.state.table.history().is_some_and(|history| history.shortened_until() > version)
+    }
+
     /// Forgets the oldest changes until the others have at most this many bytes.
     pub fn shrink_history(&mut self, bytes_max: u64) {
         if let Some(history) = self.state.table.history_mut() {

@@ -98,6 +98,8 @@ pub(crate) struct History {
     horizons: Horizons,
     /// No change has a higher version.
     last_change: Version,
+    /// Up to this version, changes may be missing here that other replicas have.
+    shortened_until: Version,
     bytes: u64,
 }
 
@@ -109,6 +111,7 @@ impl History {
             by_key: BTreeSet::new(),
             horizons: BTreeMap::from([(Bytes::new(), since)]),
             last_change: since,
+            shortened_until: 0,
             bytes: 0,
         }
     }
@@ -116,6 +119,8 @@ impl History {
     /// A history that continues one from a snapshot.
     pub(crate) fn restored(last_change: Version, horizons: Horizons, changes: Vec<Recorded>) -> Self {
         let mut history = Self { horizons, ..Self::new(last_change) };
+        // A snapshot does not say why its history begins where it does.
+        history.shortened_until = history.horizon(&[], None);
         changes.into_iter().for_each(|(version, key, before)| history.record(&key, version, before));
         history
     }
@@ -209,9 +214,16 @@ impl History {
 
     /// Forgets the oldest changes until the others have at most this many bytes.
     pub(crate) fn shrink_to(&mut self, bytes_max: u64) {
-        while self.bytes > bytes_max && !self.changes.is_empty() {
+        while self.bytes > bytes_max
+            && let Some(((version, _), _)) = self.changes.first_key_value()
+        {
+            self.shortened_until = self.shortened_until.max(*version);
             self.forget_first();
         }
+    }
+
+    pub(crate) const fn shortened_until(&self) -> Version {
+        self.shortened_until
     }
 
     fn forget_first(&mut self) {
@@ -324,7 +336,7 @@ impl History {
 
     /// Removes the changes at positions from `at` on, and returns them as a history of their own.
     pub(crate) fn split_off(&mut self, at: &[u8], layout: Layout) -> Self {
-        let mut right = Self::new(self.last_change);
+        let mut right = Self { shortened_until: self.shortened_until, ..Self::new(self.last_change) };
         // The child's horizons differ where those of this partition did.
         let first = self.horizon(at, Some(at));
         right.horizons = self.horizons.split_off(at);

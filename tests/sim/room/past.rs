@@ -9,7 +9,7 @@ use crate::{
 use bytes::Bytes;
 use meridian_base::error::ErrorKind;
 use meridian_env::spawn;
-use meridian_node::{SplitAt, merge_partitions, split_partition};
+use meridian_node::{Budgets, SplitAt, merge_partitions, split_partition};
 use meridian_placement::Command;
 use meridian_proto::{
     op::{Answer, Op},
@@ -20,6 +20,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 crate::scenarios! {
     a_merge_that_has_begun_shortens_a_history_only_for_an_operator,
+    a_merge_does_not_give_the_short_history_of_one_replica_to_all,
 }
 
 const KEYSPACE: &str = "past";
@@ -109,18 +110,38 @@ fn a_merge_that_has_begun_shortens_a_history_only_for_an_operator() {
     simulate(1, Settings::default(), async |world| {
         world.form(3).await;
         write_and_delete(world.clone()).await.unwrap();
-        let partitions = || {
-            let map = world.map().unwrap();
-            let found = map.partitions_of(map.keyspace_by_name(KEYSPACE).unwrap().id);
-            found.map(|partition| (partition.id, partition.epoch.bounds)).collect::<Vec<_>>()
-        };
-        let [(left, left_bounds), (right, right_bounds)] = partitions()[..] else { panic!("{:?}", partitions()) };
-        // As if the planner had looked at the history before it grew.
-        drive(&world, Command::StartMerge { pair: [left, right], bounds: [left_bounds, right_bounds] }).await;
-        sleep(MERGED_WITHIN).await;
-        assert_eq!(partitions().len(), 2, "the merge is cancelled");
-
-        let node = world.node(1);
-        world.on(1, async move { merge_partitions(&node, left, None, Instant::now() + DEADLINE).await }).await.unwrap();
+        check_merged_only_for_an_operator(&world).await;
     });
+}
+
+fn a_merge_does_not_give_the_short_history_of_one_replica_to_all() {
+    simulate(1, Settings::default(), async |world| {
+        world.form(3).await;
+        write_and_delete(world.clone()).await.unwrap();
+
+        // What the leader keeps is small enough for a merge.
+        let right = *world.map().unwrap().partition_table().keys().last().unwrap();
+        world
+            .node(world.leader_of(right).unwrap())
+            .resize_memory(&Budgets { history_bytes_max: 0, ..Budgets::default() });
+        sleep(Duration::from_secs(1)).await;
+        write(&world, "shortens it".into()).await.unwrap();
+        check_merged_only_for_an_operator(&world).await;
+    });
+}
+
+async fn check_merged_only_for_an_operator(world: &World) {
+    let partitions = || {
+        let map = world.map().unwrap();
+        let found = map.partitions_of(map.keyspace_by_name(KEYSPACE).unwrap().id);
+        found.map(|partition| (partition.id, partition.epoch.bounds)).collect::<Vec<_>>()
+    };
+    let [(left, left_bounds), (right, right_bounds)] = partitions()[..] else { panic!("{:?}", partitions()) };
+    // As if the planner had looked at the history before it grew.
+    drive(world, Command::StartMerge { pair: [left, right], bounds: [left_bounds, right_bounds] }).await;
+    sleep(MERGED_WITHIN).await;
+    assert_eq!(partitions().len(), 2, "the merge is cancelled");
+
+    let node = world.node(1);
+    world.on(1, async move { merge_partitions(&node, left, None, Instant::now() + DEADLINE).await }).await.unwrap();
 }

@@ -174,6 +174,8 @@ fn shortens_history(node: &Node, here: &Partition) -> bool {
     let asked_after = version_at(node.now_ms().saturating_sub(history_ms));
     history_ms > 0
         && here.group().read(|machine, _| match machine.store().history_bytes_after(asked_after, HISTORY_BYTES_MAX) {
+            // All replicas of the left partition get the history of this one replica.
+            _ if machine.store().is_history_shortened_after(asked_after) => true,
             0 => false,
             1..=HISTORY_BYTES_MAX => {
                 machine.store().export_with_history(HISTORY_BYTES_MAX).len() as u64 > MERGE_BYTES_MAX
