@@ -1,0 +1,186 @@
+// Measures the peak memory of three nodes under clients that ask for too much, and whether a modest client suffers.
+//
+//	go -C benches/peaks run . -mib 256
+//	go -C benches/peaks run . -mib 256 -etcd
+//
+// Rows fill 55 % of each node's container. The container is imitated by plain files, so a node that exceeds it is measured and
+// not killed. That needs Linux and `unshare`. It prints one line for each load.
+package main
+
+import (
+	"context"
+	"flag"
+	"fmt"
+	"log"
+	"os"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"time"
+)
+
+const (
+	rowBytes    = 4_000
+	batchRows   = 100
+	largeBytes  = 1_000_000
+	callTimeout = 5 * time.Second
+	// The longest wait for something that must happen.
+	waitMax = 5 * time.Minute
+)
+
+var (
+	program     = flag.String("meridian", "../../target/release/meridian", "the program of Meridian")
+	isEtcd      = flag.Bool("etcd", false, "measure the `etcd` on the path instead")
+	limitMiB    = flag.Int("mib", 256, "memory of each container")
+	length      = flag.Duration("length", 15*time.Second, "length of each load")
+	connections = flag.Int("connections", 100, "clients that the 1,000 writers share")
+	only        = flag.String("only", "", "run only the loads whose name has this text")
+)
+
+// load runs until its context ends.
+type load func(context.Context, *cluster)
+
+func must[T any](result T, err error) T {
+	if err != nil {
+		log.Panic(err)
+	}
+	return result
+}
+
+func insist(attempt func(context.Context) error) {
+	for began := time.Now(); ; time.Sleep(100 * time.Millisecond) {
+		err := withTimeout(attempt)
+		if err == nil {
+			return
+		}
+		if time.Since(began) > waitMax {
+			log.Panic(err)
+		}
+	}
+}
+
+func withTimeout(call func(context.Context) error) error {
+	ctx, cancel := context.WithTimeout(context.Background(), callTimeout)
+	defer cancel()
+	return call(ctx)
+}
+
+// crowd repeats a call in many goroutines, which share some clients. The nodes may refuse any of these calls.
+func crowd(clients, callers int, call func(context.Context, client) error) load {
+	return func(ctx context.Context, nodes *cluster) {
+		var all sync.WaitGroup
+		for range clients {
+			shared := nodes.connect()
+			defer shared.close()
+			for range callers / clients {
+				all.Go(func() {
+					for ctx.Err() == nil {
+						if call(ctx, shared) != nil {
+							time.Sleep(time.Second)
+						}
+					}
+				})
+			}
+		}
+		all.Wait()
+	}
+}
+
+func fill(nodes *cluster) {
+	writer := nodes.connect()
+	defer writer.close()
+
+	keys := make([]string, batchRows)
+	for first := 0; first < (*limitMiB<<20)*55/100/rowBytes; first += batchRows {
+		for at := range keys {
+			keys[at] = fmt.Sprintf("row%08d", first+at)
+		}
+		insist(func(ctx context.Context) error { return writer.put(ctx, make([]byte, rowBytes), keys...) })
+	}
+	insist(func(ctx context.Context) error { return writer.put(ctx, make([]byte, largeBytes), "large") })
+}
+
+// measure runs loads together, beside a client that puts and gets one byte.
+func measure(nodes *cluster, name string, loads ...load) {
+	modest := nodes.connect()
+	defer modest.close()
+	ctx, cancel := context.WithTimeout(context.Background(), *length)
+	defer cancel()
+
+	var running atomic.Int32
+	for _, one := range loads {
+		running.Add(1)
+		go func() {
+			one(ctx, nodes)
+			running.Add(-1)
+		}()
+	}
+
+	var peak int
+	var sampler sync.WaitGroup
+	sampler.Go(func() {
+		for ; running.Load() > 0; time.Sleep(10 * time.Millisecond) {
+			peak = max(peak, nodes.largestMiB())
+		}
+	})
+
+	var calls, failures int
+	put := func(ctx context.Context) error { return modest.put(ctx, []byte{1}, "small") }
+	get := func(ctx context.Context) error { return modest.get(ctx, "small") }
+	for ; running.Load() > 0; time.Sleep(100 * time.Millisecond) {
+		for _, call := range []func(context.Context) error{put, get} {
+			calls++
+			if err := withTimeout(call); err != nil {
+				if failures++; failures == 1 {
+					log.Print(err)
+				}
+			}
+		}
+	}
+
+	sampler.Wait()
+	fmt.Printf("%-20s peak %5d MiB of %d; %d of %d small calls failed\n", name, peak, *limitMiB, failures, calls)
+}
+
+func main() {
+	flag.Parse()
+	must(0, os.MkdirAll("../../target", 0o755))
+	dir := must(os.MkdirTemp("../../target", "peaks-"))
+	defer os.RemoveAll(dir)
+	nodes := startCluster(dir)
+	defer nodes.stop()
+	fill(nodes)
+
+	large := make([]byte, largeBytes)
+	scans := crowd(160, 160, func(ctx context.Context, c client) error { return c.scan(ctx, 2*time.Millisecond) })
+	writers := crowd(*connections, 1_000, func(ctx context.Context, c client) error { return c.put(ctx, large, "large") })
+	unread := crowd(10, 10, func(ctx context.Context, c client) error { return c.askWithoutReading(ctx, "large", 400) })
+	for _, one := range []struct {
+		name        string
+		hasFollower bool
+		loads       []load
+	}{
+		{"at rest", false, []load{func(context.Context, *cluster) { time.Sleep(time.Second) }}},
+		{"slow scans", false, []load{scans}},
+		{"unread answers", false, []load{unread}},
+		{"large writers", false, []load{writers}},
+		{"returning follower", true, nil},
+		{"all at once", true, []load{scans, writers, unread}},
+	} {
+		if !strings.Contains(one.name, *only) {
+			continue
+		}
+		if one.hasFollower {
+			// The others then purge the logs that it would need.
+			nodes.kill(follower)
+			for range 3 {
+				fill(nodes)
+			}
+			one.loads = append(one.loads, func(context.Context, *cluster) { nodes.restart(follower) })
+		}
+
+		// Lets the nodes return the memory of the step before.
+		time.Sleep(5 * time.Second)
+		measure(nodes, one.name, one.loads...)
+	}
+}
