@@ -32,7 +32,7 @@
 //! | Where do requests wait for locked rows? | `machines::lock_waits` |
 //! | What time is it? | `clock::time`, which gives log entries their stamps |
 //! | Who removes rows whose time to live has ended? | each log entry; if none comes, `upkeep::expiry` writes one |
-//! | Who refuses requests when a node is overloaded or full? | `limits::admission` for writes, `limits::response_budget` for answers |
+//! | Who refuses requests when a node is overloaded or full? | `limits::admission` for writes, `limits::memory_table` for requests and answers |
 //! | When is the disk full, and what gives way then? | `disk` |
 //! | Who finds damaged files and replicas that differ, and who repairs them? | `verify`, with its state in `damage` |
 //! | Who limits a keyspace or a user? | `limits::quotas` |
@@ -102,6 +102,7 @@ pub use limits::full::Full;
 pub use limits::memory::Meter;
 pub use limits::memory_use::MemoryUse;
 pub use limits::quotas::{Demand, QuotaUse, Quotas, Size};
+pub use limits::request_budget::{RequestAccount, RequestBudget, ReservedRequest};
 pub use limits::response_budget::{HeldBytes, ResponseBudget, SMALL_RESPONSE_BYTES};
 pub use loading::{ProgressMeter, Start};
 pub use machines::lock_waits::{LockWaiter, LockWaits, lock_deadline};

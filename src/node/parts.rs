@@ -13,6 +13,7 @@ use super::{
     limits::{
         admission::{Admission, Budgets},
         quotas::Quotas,
+        request_budget::RequestBudget,
         response_budget::ResponseBudget,
     },
     loading::{Loading, Start},
@@ -452,7 +453,7 @@ impl Node {
 
     /// The budgets of this node, each with its name in the metrics, the part that is used, and its limit (0: none).
     #[must_use]
-    pub fn budgets(&self) -> [(&'static str, u64, u64); 5] {
+    pub fn budgets(&self) -> [(&'static str, u64, u64); 6] {
         self.admission.used()
     }
 
@@ -461,6 +462,12 @@ impl Node {
     #[must_use]
     pub const fn quotas(&self) -> &Quotas {
         &self.quotas
+    }
+
+    /// Limits the memory of requests that have not arrived completely.
+    #[must_use]
+    pub fn request_budget(&self) -> &Arc<RequestBudget> {
+        &self.admission.requests
     }
 
     /// Limits the memory of answers that clients have not read yet.

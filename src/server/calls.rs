@@ -13,7 +13,9 @@ use super::{
     internode,
     port::{
         call_tasks::CallTasks,
+        flow::CountedBody,
         guests,
+        http2_sizes::Http2Sizes,
         kv_methods::{self, Method},
         listen::{Caller, Connection, Opened},
         newcomers::Expired,
@@ -22,16 +24,18 @@ use super::{
     },
     process::lifecycle::Stage,
     rows::{
+        inbox::Inbox,
         kv::{self, KvService},
         shared_waits::SharedWaits,
     },
 };
-use futures_util::{StreamExt as _, stream};
+use futures_util::{StreamExt as _, TryFutureExt as _, stream};
 use hyper::{Request, Response, body::Incoming, server::conn::http2, service::service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use meridian_env::{self as env, net};
+use meridian_node::Node;
+use meridian_proto::status_of;
 use meridian_proto::stream::CLUSTER_HEADER;
-use meridian_proto::{HTTP2_FRAME_BYTES, status_of};
 use meridian_telemetry::traces::Span;
 use meridian_tls::Stream;
 use std::{
@@ -45,9 +49,6 @@ use std::{
 use tokio::time::timeout;
 use tonic::{Status, body::Body, codegen::Service as _, service::Routes};
 
-/// Bytes that a client can send before they are read: on one stream, and on a whole connection. A stream carries one
-/// window in each round trip. It gets half of the connection's, so that a stream that is not read stops no other.
-pub(super) const WINDOW_BYTES: (u32, u32) = (4 << 20, 8 << 20);
 /// Most calls on a connection that its client gives up before the node has looked at them. With one more, the node closes
 /// the connection, and all other calls on it fail.
 ///
@@ -74,12 +75,14 @@ pub(crate) async fn serve(
     kv: KvService,
     routes: Routes,
 ) {
+    let sizes = Http2Sizes::of(&kv.0.budgets);
     let mut http = http2::Builder::new(CallTasks);
     http.timer(TokioTimer::new())
         .keep_alive_interval(KEEPALIVE_EVERY)
-        .max_frame_size(HTTP2_FRAME_BYTES)
-        .initial_stream_window_size(WINDOW_BYTES.0)
-        .initial_connection_window_size(WINDOW_BYTES.1)
+        .max_frame_size(sizes.frame)
+        .max_send_buf_size(sizes.unsent)
+        .initial_stream_window_size(sizes.stream_window)
+        .initial_connection_window_size(sizes.connection_window())
         .max_concurrent_streams(None)
         .max_pending_accept_reset_streams(GIVEN_UP_MAX)
         // Counts the pieces of messages that came after the node had refused the call, over the life of the connection.
@@ -124,7 +127,8 @@ async fn serve_connection(
             return if is_plain { kv.0.security.while_plain(taken).await.unwrap_or_default() } else { taken.await };
         }
         Some(Opened::Calls(connection, caller)) => {
-            (connection, Origin { caller, from, newcomer: Arc::clone(&newcomer) })
+            let flow = connection.flow(node_of(&kv.0));
+            (connection, Origin { caller, from, newcomer: Arc::clone(&newcomer), flow })
         }
     };
     if origin.caller == Caller::Node {
@@ -135,16 +139,22 @@ async fn serve_connection(
     let origin = Arc::new(origin);
     let service = service_fn(|request: Request<Incoming>| {
         let client = Span::of_client(|name| request.headers().get(name)?.to_str().ok());
-        client.run(answer(Arc::clone(&services), Arc::clone(&origin), request))
+        let flow = Arc::clone(&origin.flow);
+        let answered = client.run(answer(Arc::clone(&services), Arc::clone(&origin), request));
+        answered.map_ok(|response| response.map(|body| CountedBody { body, flow }))
     });
     let served = http.serve_connection(TokioIo::new(connection), service);
     until_closed(&kv.0, &origin, served, http2::Connection::graceful_shutdown).await;
 }
 
+pub(super) fn node_of(process: &Process) -> Option<Arc<Node>> {
+    process.running.load().as_ref().map(|running| Arc::clone(running.responder.node()))
+}
+
 /// Runs a connection until its client leaves, or has to leave. `say_goodbye` tells the client to begin no more calls.
 pub(super) async fn until_closed<C: Future<Output = Result<(), E>>, E: Display>(
     process: &Process,
-    Origin { caller, from, newcomer }: &Origin,
+    Origin { caller, from, newcomer, flow }: &Origin,
     served: C,
     say_goodbye: fn(Pin<&mut C>),
 ) {
@@ -165,6 +175,10 @@ pub(super) async fn until_closed<C: Future<Output = Result<(), E>>, E: Display>(
                 // Its place is needed now.
                 Expired::Displaced => None,
             },
+            fault = flow.until_stalled(|| node_of(process)) => {
+                tracing::warn!(?from, "a client {fault}, and holds memory that others need; its connection is closed");
+                None
+            }
         }
     });
     let patience = tokio::select! {
@@ -205,11 +219,13 @@ async fn answer(
     };
     let turn = origin.newcomer.begin_call().await;
     if let Some(method) = Method::at(head.uri.path()) {
-        return Ok(Box::pin(kv.call(method, sender, &head, body)).await.unwrap_or_else(Status::into_http));
+        return Ok(Box::pin(kv.call(method, sender, &head, body, &origin.flow))
+            .await
+            .unwrap_or_else(Status::into_http));
     }
     let uri = head.uri.clone();
     let mut answer = if uri.path() == meridian_proto::stream::PATH {
-        kv.pipeline(Arc::clone(waits), sender, &head.headers, body)
+        kv.pipeline(Arc::clone(waits), sender, &head.headers, Inbox::new(&kv.0, body, Arc::clone(&origin.flow)))
     } else {
         head.extensions.insert(sender);
         Box::pin(routed(routes.clone(), Request::from_parts(head, Body::new(body)))).await

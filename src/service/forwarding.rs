@@ -22,6 +22,7 @@ use meridian_base::{
     plant::{Bug, planted},
 };
 use meridian_client::{
+    query::PAGE_BYTES_MAX,
     router::{Awaited, Caller, Outgoing, Question, Reach, reminder::with_timer},
     routing::Routing,
 };
@@ -127,8 +128,12 @@ impl Caller for Forwarder {
     }
 
     fn reach(&self) -> Reach {
-        let has_room = self.executor.node.response_budget().has_room();
-        Reach { bytes_max: if has_room { READ_AHEAD_BYTES_MAX } else { 0 }, ..Reach::default() }
+        let spare = self.executor.node.response_budget().read_ahead_bytes();
+        Reach { bytes_max: READ_AHEAD_BYTES_MAX.min(spare as usize), ..Reach::default() }
+    }
+
+    fn page_bytes_max(&self) -> usize {
+        self.executor.node.response_budget().page_bytes_max() as usize
     }
 
     fn hold(&self, bytes: Bytes) -> Bytes {
@@ -180,23 +185,24 @@ impl Forwarder {
         if to == node.id() {
             return Ok(reply_of(0, self.executor.execute(request, deadline).await));
         }
-        let (answers, is_write) = (node.response_budget(), executor::is_write(request.op.as_ref()));
-        if !answers.has_room() {
-            // This node's own replicas do the same when answers take too much memory.
-            match &mut request.op {
-                Some(Op::Scan(v1::ScanRequest { page_bytes, .. }) | Op::Watch(op::Watch { page_bytes, .. })) => {
-                    *page_bytes = SMALL_RESPONSE_BYTES as u32
-                }
-                Some(Op::BatchGet(_)) => {
-                    if let Some(small) = Box::pin(self.read_small_batch(to, &request, deadline)).await? {
-                        return Ok(small);
-                    }
-                    answers.wait_for_room(deadline).await?;
-                }
-                _ => {}
+
+        let answers = node.response_budget();
+        let is_write = executor::is_write(request.op.as_ref());
+        if !answers.has_room() && matches!(request.op, Some(Op::BatchGet(_))) {
+            if let Some(small) = Box::pin(self.read_small_batch(to, &request, deadline)).await? {
+                return Ok(small);
             }
+            answers.wait_for_room(deadline).await?;
         }
-        let body = self.forward(to, &request, deadline).await?;
+
+        shorten_page(&mut request, answers.page_bytes_max());
+        let mut body = self.forward(to, &request, deadline).await?;
+
+        // Many scans can have counted on the same free memory.
+        if body.len() as u64 > 2 * answers.page_bytes_max() && shorten_page(&mut request, SMALL_RESPONSE_BYTES) {
+            drop(body);
+            body = Box::pin(self.forward(to, &request, deadline)).await?;
+        }
         decode_reply(to, count_answer(node, body, is_write)?, is_write)
     }
 
@@ -236,6 +242,20 @@ impl Forwarder {
         let is_whole = !matches!(&reply.result, Some(Answer::BatchGet(rows)) if !rows.unanswered.is_empty());
         Ok(is_whole.then_some(reply))
     }
+}
+
+/// Makes a scan or a watch ask for at most this many bytes. Returns whether that has changed the request.
+fn shorten_page(request: &mut op::Request, bytes_max: u64) -> bool {
+    let Some(Op::Scan(v1::ScanRequest { page_bytes, .. }) | Op::Watch(op::Watch { page_bytes, .. })) = &mut request.op
+    else {
+        return false;
+    };
+
+    let asked = if *page_bytes == 0 { PAGE_BYTES_MAX as u64 } else { u64::from(*page_bytes) };
+    if asked > bytes_max {
+        *page_bytes = bytes_max as u32;
+    }
+    asked > bytes_max
 }
 
 /// Whether an operation is for one row or a few, and waits for nothing that others of its kind do not wait for.

@@ -215,6 +215,10 @@ impl Course {
         OptionFuture::from(backups.map(|backups| backups.finish(healed))).await;
         if healed {
             self.demand("no row stays reserved", RESTS_WITHIN, || self.check_unreserved()).await;
+            self.demand("all memory of requests and answers is back", RESTS_WITHIN, || {
+                room::check_buffers_returned(world)
+            })
+            .await;
             self.demand_equality("after the heal").await;
             self.power_loss().await;
             self.demand_equality("after a restart of everything").await;

@@ -236,6 +236,12 @@ pub trait Caller: Send + Sync + 'static {
         super::Reach::default()
     }
 
+    /// Most bytes of the next page. A server makes pages shorter while it has little memory for answers.
+    #[doc(hidden)]
+    fn page_bytes_max(&self) -> usize {
+        usize::MAX
+    }
+
     /// Called with the bytes of each page that the router packs itself. A server counts these bytes until they are
     /// dropped, because it limits the memory that answers take.
     fn hold(&self, bytes: Bytes) -> Bytes {

@@ -160,12 +160,7 @@ fn limit_disks(node: &Node, found: &Measured, others: &[Measured], bytes_max: Op
         for (partition, _) in partitions.iter().zip(&sizes).filter(|(_, size)| size.history > most) {
             partition.group().change_local(|machine| machine.shrink_history(most));
         }
-        node.conditions.update(|own| {
-            if !own.shortens_history() {
-                tracing::warn!(bytes_per_replica = most, "the disk is short of room; the oldest history is given up");
-            }
-            own.history_shortened_ms = Some(own.runs_ms);
-        });
+        node.conditions.note_short_history("disk", most);
         budget = budget_with(most);
     }
     let budget = budget.or_tighter(others);

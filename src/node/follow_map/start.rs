@@ -45,6 +45,7 @@ pub(crate) struct Stored {
     replica: Replica,
     /// Of its snapshot, and of the log after that.
     bytes: u64,
+    snapshot_bytes: u64,
 }
 
 /// The stored replicas in the order in which they are opened. From now on, the node says that they are not ready.
@@ -55,8 +56,14 @@ pub(crate) fn plan(node: &Node, map: &Map) -> VecDeque<Stored> {
         // Opening the replica reports an error.
         let snapshot = replicas.raft.storage.snapshots.latest(partition.id, replica.id).ok().flatten();
         let index = snapshot.as_ref().and_then(|snapshot| LogPosition::of_snapshot(snapshot).ok()).map(|at| at.index);
-        let bytes = snapshot.map_or(0, |snapshot| snapshot.len) + found.bytes_after(index);
-        (!matches!(partition.phase, Phase::Recovering(..))).then_some(Stored { partition, replica, bytes })
+        let snapshot_bytes = snapshot.map_or(0, |snapshot| snapshot.len);
+        let bytes = snapshot_bytes + found.bytes_after(index);
+        (!matches!(partition.phase, Phase::Recovering(..))).then_some(Stored {
+            partition,
+            replica,
+            bytes,
+            snapshot_bytes,
+        })
     };
     let wanted = wanted_replicas(node, map);
     if !wanted.iter().any(|(partition, replica)| replicas.has(partition.id, *replica)) {
@@ -64,9 +71,27 @@ pub(crate) fn plan(node: &Node, map: &Map) -> VecDeque<Stored> {
     }
     let mut plan: Vec<Stored> = env::blocking(|| wanted.into_iter().filter_map(stored).collect());
     plan.sort_by_key(|one| (one.partition.id != DRIVER, one.bytes));
+    warn_if_too_large(node, &plan);
+
     let mut opening = node.loading.opening.lock();
     plan.iter().for_each(|one| opening.add(one.partition.id, one.bytes, replicas.loaded(one.partition.id)));
     plan.into()
+}
+
+/// The start goes on, because the machine may have swap, and a log may only overwrite or delete rows.
+fn warn_if_too_large(node: &Node, plan: &[Stored]) {
+    let stored: u64 = plan.iter().map(|one| one.bytes).sum();
+    let Some(allowed) = node.admission.memory.process_bytes_max().filter(|allowed| stored > *allowed) else { return };
+
+    let in_snapshots: u64 = plan.iter().map(|one| one.snapshot_bytes).sum();
+    let verdict = if in_snapshots > allowed { "do not fit" } else { "may not fit" };
+    tracing::warn!(
+        "the stored rows {verdict} into memory: snapshots have {} MiB and logs {} MiB, and the process may use {} MiB; if the \
+         kernel kills the node, give it more memory",
+        in_snapshots >> 20,
+        (stored - in_snapshots) >> 20,
+        allowed >> 20
+    );
 }
 
 /// Tries once to open each replica of the plan.

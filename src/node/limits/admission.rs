@@ -16,7 +16,10 @@
 
 use super::{
     memory::{Limits, MemoryGuard, Shortage},
+    memory_table::FreeMemory,
     memory_use::MemoryUse,
+    refusal::refusal,
+    request_budget::RequestBudget,
     response_budget::ResponseBudget,
 };
 use crate::limits::full::Full;
@@ -128,6 +131,7 @@ pub struct Admission {
     disk: Mutex<(u64, u64)>,
     is_disk_full: AtomicBool,
     has_lost_files: AtomicBool,
+    pub(crate) requests: Arc<RequestBudget>,
     responses: Arc<ResponseBudget>,
 }
 
@@ -206,22 +210,29 @@ impl Admission {
     /// No write is admitted yet.
     #[must_use]
     pub fn new(budgets: Budgets) -> Arc<Self> {
+        let requests = RequestBudget::new(FreeMemory::UNLIMITED.for_requests());
         let responses = ResponseBudget::new(budgets.bytes_max);
         let memory = MemoryGuard::new(budgets.of_memory());
         let (used, disk, is_disk_full, has_lost_files) = Default::default();
-        Arc::new(Self { budgets, used, memory, disk, is_disk_full, has_lost_files, responses })
+        Arc::new(Self { budgets, used, memory, disk, is_disk_full, has_lost_files, requests, responses })
     }
 
-    /// The budget of answers that clients have not read yet. It has as many bytes as the one of writes.
+    /// The budget of answers that clients have not read yet. It has at most as many bytes as the one of writes.
     pub(crate) const fn response_budget(&self) -> &Arc<ResponseBudget> {
         &self.responses
     }
 
-    /// Sets what the node stores, and publishes how much of each budget is used.
+    /// Sets what the node stores, divides the rest of its memory, and publishes how much of each budget is used.
     pub(crate) fn set_memory(&self, uses: MemoryUse, stored: u64, replicas: u64) {
+        self.memory.note_buffers(self.requests.used().0 + self.responses.used().0);
         let unanswered = self.used.lock();
         self.memory.measure(uses, stored, replicas, unanswered.bytes);
         drop(unanswered);
+
+        let free = self.memory.free_memory();
+        self.requests.resize(free.for_requests());
+        self.responses.resize(free.for_answers(self.budgets.bytes_max));
+
         for (budget, used, limit) in self.used() {
             metrics::gauge!(telemetry::ADMISSION_USED, "budget" => budget).set(used as f64);
             metrics::gauge!(telemetry::ADMISSION_LIMIT, "budget" => budget).set(limit as f64);
@@ -240,10 +251,11 @@ impl Admission {
     }
 
     /// Each budget with its name in the metrics, the part that is used, and its limit. 0 means no limit.
-    pub(crate) fn used(&self) -> [(&'static str, u64, u64); 5] {
+    pub(crate) fn used(&self) -> [(&'static str, u64, u64); 6] {
         let Amount { writes, bytes } = *self.used.lock();
         let Budgets { writes_max, bytes_max, .. } = self.budgets;
         let (answer_bytes, answer_bytes_max) = self.responses.used();
+        let (request_bytes, request_bytes_max) = self.requests.used();
         let memory = self.memory.uses();
         let (disk, disk_max) = *self.disk.lock();
         [
@@ -252,6 +264,7 @@ impl Admission {
             ("memory", memory.used, memory.limit),
             ("answer_bytes", answer_bytes, answer_bytes_max),
             ("disk", disk, disk_max),
+            ("request_bytes", request_bytes, request_bytes_max),
         ]
     }
 
@@ -263,6 +276,11 @@ impl Admission {
     /// Whether the memory limit is reached.
     pub(crate) fn is_full(&self) -> bool {
         self.memory.is_full()
+    }
+
+    /// The limit of the disk. 0 if the node has none.
+    pub(crate) fn disk_bytes_max(&self) -> u64 {
+        self.disk.lock().1
     }
 
     /// Whether the limit of the disk is reached.
@@ -500,12 +518,6 @@ impl Refused {
     fn error(self, kind: ErrorKind, message: String) -> Error {
         refusal(self.budget, kind, message).with("limit", self.limit).with("used", self.used)
     }
-}
-
-/// Counts a write that a budget refuses, and returns its error.
-pub(crate) fn refusal(budget: &'static str, kind: ErrorKind, message: String) -> Error {
-    metrics::counter!(telemetry::ADMISSION_REJECTED_TOTAL, "budget" => budget).increment(1);
-    Error::of_kind(kind, message).outcome(Outcome::NotApplied).with("budget", budget)
 }
 
 #[cfg(test)]

@@ -7,22 +7,30 @@
 
 use super::{
     memory_rule::{Bounds, Reading, Rule, Verdict},
+    memory_table::FreeMemory,
     memory_use::MemoryUse,
 };
 use meridian_base::key::NodeId;
 use parking_lot::Mutex;
-use std::{collections::BTreeMap, fmt, sync::Arc};
+use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
 use tokio::time::Instant;
 
 /// A byte of a write takes about this many until it is applied: in the log, on its way to other nodes, and in its row.
 const COPIES: u64 = 3;
+/// Writes of up to this size have an allowance of their own, which large ones cannot use up.
+const SMALL_WRITE_BYTES: u64 = 16 << 10;
+const SMALL_ALLOWANCE: u64 = 256 << 10;
+/// Freed buffers stay resident for about this long.
+const RETURNED_AFTER: Duration = Duration::from_secs(3);
 
 /// Measures the process in which a node runs.
 #[derive(Clone)]
 pub struct Meter {
     /// Returns the anonymous bytes of the process, in memory or in swap. It must not wait.
     pub read: Arc<dyn Fn() -> Option<u64> + Send + Sync>,
-    /// Whether these bytes belong to this node alone: not to other nodes, to a program, or to files in memory.
+    /// Returns the bytes of files on tmpfs that count for the same limit. `None`: the node keeps no files there.
+    pub read_files: Option<Arc<dyn Fn() -> u64 + Send + Sync>>,
+    /// Whether the anonymous bytes belong to this node alone: not to other nodes, to a program, or to files in memory.
     pub is_alone: bool,
 }
 
@@ -46,12 +54,24 @@ pub(super) enum Shortage {
 struct Allowance {
     bytes_max: u64,
     admitted: u64,
+    /// The part of them in small writes.
+    small: u64,
 }
 
 impl Allowance {
+    const fn of(bytes_max: u64) -> Self {
+        Self { bytes_max, admitted: 0, small: 0 }
+    }
+
     /// A write that is larger than the whole allowance fits if it is the only one.
     const fn fits(&self, more: u64) -> bool {
-        self.bytes_max > 0 && (self.admitted == 0 || self.admitted + more <= self.bytes_max)
+        let is_exempt = more <= SMALL_WRITE_BYTES && self.small < SMALL_ALLOWANCE;
+        self.bytes_max > 0 && (self.admitted == 0 || self.admitted + more <= self.bytes_max || is_exempt)
+    }
+
+    const fn add(&mut self, more: u64) {
+        self.admitted += more;
+        self.small += if more <= SMALL_WRITE_BYTES { more } else { 0 };
     }
 }
 
@@ -66,8 +86,14 @@ struct State {
     rule: Rule,
     verdict: Verdict,
     uses: MemoryUse,
-    /// Bytes of the writes that were unanswered at the last reading, or were admitted since.
-    unseen: u64,
+    /// The bytes of the history before the current peak.
+    history_at_rest: u64,
+    /// When the buffers of clients were as large as the reading says.
+    buffers_at: Instant,
+    /// When a node was last seen to catch up.
+    transfers_at: Option<Instant>,
+    /// Counts the writes that were unanswered at the last reading, or were admitted since.
+    own: Allowance,
     others: BTreeMap<NodeId, Allowance>,
 }
 
@@ -75,7 +101,8 @@ impl State {
     /// Reads the memory of the process, and judges it.
     fn measure(&mut self, unanswered: u64) {
         self.reading.resident = self.meter.as_ref().and_then(|meter| (meter.read)());
-        self.unseen = unanswered;
+        self.reading.files = self.meter.as_ref().and_then(|meter| meter.read_files.as_ref()).map_or(0, |read| read());
+        self.own.admitted = unanswered;
         self.judge();
     }
 
@@ -85,10 +112,7 @@ impl State {
         let bounds = memory_bytes_max.map(|limit| Bounds { limit, process_bytes_max, is_alone });
         let now = self.began.elapsed();
         self.verdict = bounds.map_or_else(Verdict::default, |bounds| self.rule.judge(&bounds, &self.reading, now));
-    }
-
-    const fn own_allowance(&self) -> Allowance {
-        Allowance { bytes_max: self.verdict.headroom / COPIES, admitted: self.unseen }
+        self.own.bytes_max = self.verdict.headroom / COPIES;
     }
 
     /// The counted bytes, or more if the process is nearer to its ceiling than they are to the limit.
@@ -108,7 +132,10 @@ impl MemoryGuard {
             rule: Rule::default(),
             verdict: Verdict::default(),
             uses: MemoryUse::default(),
-            unseen: 0,
+            history_at_rest: 0,
+            buffers_at: Instant::now(),
+            transfers_at: None,
+            own: Allowance::of(u64::MAX),
             others: BTreeMap::new(),
         }))
     }
@@ -128,10 +155,41 @@ impl MemoryGuard {
     /// Takes what the replicas hold, and reads the process. `stored` is what counts of their rows and sessions.
     pub(super) fn measure(&self, uses: MemoryUse, stored: u64, replicas: u64, unanswered: u64) {
         let mut state = self.0.lock();
-        state.reading = Reading { stored, log: uses.log, replicas, resident: None };
+        state.reading = Reading { stored, log: uses.log, replicas, ..state.reading };
+        state.own.small = 0;
         state.measure(unanswered);
+        if !state.verdict.is_peak {
+            state.history_at_rest = uses.history;
+        }
+
         let known = uses.rows + uses.history + uses.sessions + uses.log;
         state.uses = MemoryUse { other: state.reading.resident.unwrap_or(0).saturating_sub(known), ..uses };
+    }
+
+    /// Takes the bytes of requests and answers, for the next reading.
+    pub(super) fn note_buffers(&self, bytes: u64) {
+        let mut state = self.0.lock();
+        if bytes >= state.reading.buffers || state.buffers_at.elapsed() >= RETURNED_AFTER {
+            state.reading.buffers = bytes;
+            state.buffers_at = Instant::now();
+        }
+    }
+
+    /// Takes whether this node or a partner catches up, for the next reading.
+    pub(crate) fn note_transfers(&self, is_any: bool) {
+        let mut state = self.0.lock();
+        state.transfers_at = is_any.then(Instant::now).or(state.transfers_at);
+        state.reading.has_transfers = state.transfers_at.is_some_and(|at| at.elapsed() < RETURNED_AFTER);
+    }
+
+    /// What the buffers of clients can share.
+    pub(super) fn free_memory(&self) -> FreeMemory {
+        self.0.lock().verdict.free
+    }
+
+    /// The memory that the kernel allows the process, if that is known.
+    pub(crate) fn process_bytes_max(&self) -> Option<u64> {
+        self.0.lock().limits.process_bytes_max
     }
 
     /// The memory by use, and how much of the limit is used.
@@ -151,10 +209,17 @@ impl MemoryGuard {
         self.free_bytes(0) == Some(0)
     }
 
-    /// Whether the counted bytes leave less than a sixteenth of the limit.
+    /// Whether rows and sessions leave less than a sixteenth of the limit.
     pub(crate) fn is_almost_full(&self) -> bool {
         let state = self.0.lock();
-        state.limits.memory_bytes_max.is_some_and(|most| state.reading.counted() >= most - most / 16)
+        state.limits.memory_bytes_max.is_some_and(|most| state.reading.stored >= most - most / 16)
+    }
+
+    /// Whether the node is full, and would stay so if its clients left.
+    pub(crate) fn is_full_at_rest(&self) -> bool {
+        let state = self.0.lock();
+        let Verdict { is_at_ceiling, is_peak, .. } = state.verdict;
+        is_at_ceiling && !is_peak || state.limits.memory_bytes_max.is_some_and(|most| state.reading.counted() >= most)
     }
 
     /// The resident bytes of the process, if they belong to this node alone.
@@ -182,8 +247,17 @@ impl MemoryGuard {
         let state = self.0.lock();
         let Limits { memory_bytes_max, history_bytes_max, .. } = state.limits;
         let Some(limit) = memory_bytes_max else { return history_bytes_max };
-        let without_history = state.verdict.below_ceiling.saturating_add(state.uses.history);
-        history_bytes_max.min(limit.saturating_sub(state.reading.counted()).min(without_history) / 2)
+
+        let Verdict { free, is_peak, headroom, .. } = state.verdict;
+        let beside_process = free.spare.saturating_add(state.uses.history) / 2;
+        // A peak only keeps the history from growing.
+        let kept = if is_peak && headroom > 0 { state.history_at_rest } else { 0 };
+        history_bytes_max.min(limit.saturating_sub(state.reading.counted()) / 2).min(beside_process.max(kept))
+    }
+
+    /// Whether this limit of the history is less than the setting.
+    pub(crate) fn is_below_history_setting(&self, bytes_max: u64) -> bool {
+        bytes_max < self.0.lock().limits.history_bytes_max
     }
 
     /// The bytes of writes that each of the leaders of this node's replicas may admit until the next ping. `None`: any.
@@ -196,7 +270,7 @@ impl MemoryGuard {
     pub(crate) fn renew_allowance(&self, from: NodeId, bytes_max: Option<u64>) {
         let others = &mut self.0.lock().others;
         match bytes_max {
-            Some(bytes_max) => others.insert(from, Allowance { bytes_max, admitted: 0 }),
+            Some(bytes_max) => others.insert(from, Allowance::of(bytes_max)),
             None => others.remove(&from),
         };
     }
@@ -213,19 +287,19 @@ impl MemoryGuard {
     /// other unanswered writes.
     pub(super) fn admit(&self, more: u64, unanswered: u64, members: &[NodeId]) -> Result<(), Shortage> {
         let mut state = self.0.lock();
-        if !state.own_allowance().fits(more) && state.unseen > unanswered {
+        if !state.own.fits(more) && state.own.admitted > unanswered {
             state.measure(unanswered);
         }
-        if !state.own_allowance().fits(more) {
+        if !state.own.fits(more) {
             return Err(Shortage::Here);
         }
         let is_used_up = |member: &&NodeId| state.others.get(member).is_some_and(|allowance| !allowance.fits(more));
         if let Some(member) = members.iter().find(is_used_up) {
             return Err(Shortage::At(*member));
         }
-        state.unseen += more;
+        state.own.add(more);
         for member in members {
-            state.others.entry(*member).and_modify(|allowance| allowance.admitted += more);
+            state.others.entry(*member).and_modify(|allowance| allowance.add(more));
         }
         Ok(())
     }
@@ -253,7 +327,11 @@ mod tests {
         });
         let resident = Arc::new(AtomicU64::new(200 * MIB));
         let seen = Arc::clone(&resident);
-        guard.set_meter(Meter { read: Arc::new(move || Some(seen.load(Ordering::Relaxed))), is_alone: true });
+        guard.set_meter(Meter {
+            read: Arc::new(move || Some(seen.load(Ordering::Relaxed))),
+            read_files: None,
+            is_alone: true,
+        });
         guard.measure(MemoryUse { rows: 100 * MIB, history: 40 * MIB, ..MemoryUse::default() }, 100 * MIB, 0, 0);
         (guard, resident)
     }
@@ -270,9 +348,21 @@ mod tests {
         assert!((302..312).contains(&(resident.load(Ordering::Relaxed) / MIB)), "{resident:?}");
         assert!(guard.is_short() && !guard.is_full());
         assert_eq!((guard.history_bytes_max(), guard.log_bytes_max(0)), (20 * MIB, Some(16 * MIB)));
-        tokio::time::advance(std::time::Duration::from_secs(3)).await;
+        tokio::time::advance(Duration::from_secs(3)).await;
         guard.measure(MemoryUse::default(), 100 * MIB, 0, 0);
         assert!(guard.is_full() && guard.uses().used == guard.uses().limit);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_peak_costs_neither_history_nor_dropped_keyspaces() {
+        let (guard, resident) = guard();
+        resident.store(330 * MIB, Ordering::Relaxed);
+        for _ in 0..30 {
+            tokio::time::advance(Duration::from_secs(1)).await;
+            guard.note_buffers(10 * MIB);
+            guard.measure(guard.uses(), 100 * MIB, 0, 0);
+            assert_eq!((guard.history_bytes_max(), guard.is_full_at_rest()), (40 * MIB, false));
+        }
     }
 
     #[tokio::test(start_paused = true)]
@@ -285,6 +375,8 @@ mod tests {
         assert_eq!(guard.admit(MIB, 0, &members[..1]), Ok(()), "other partitions go on");
         guard.renew_allowance(NodeId(3), Some(1));
         assert_eq!(guard.admit(MIB, 0, &members), Ok(()), "one large write fits");
+        let small = (0..1_000).take_while(|_| guard.admit(1 << 10, 0, &members).is_ok()).count();
+        assert_eq!(small, 256, "it leaves small ones their own allowance");
         guard.keep_allowances(|node| node != NodeId(3));
         assert_eq!(guard.admit(MIB, 0, &members), Ok(()), "a dead node stops no write");
     }

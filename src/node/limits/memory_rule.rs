@@ -13,7 +13,12 @@
 //!
 //! Resident bytes also rise for a moment, until buffers are freed and the allocator returns them. So a node that reaches a
 //! ceiling is only *short* at first: clients are told to retry. It is full after [`GRACE`].
+//!
+//! The buffers of clients may use the reserve above a ceiling, as [`super::memory_table`] says. So they make no node full. A *peak*
+//! of clients or transfers also takes memory that no budget counts: connections, and blocks that the allocator keeps. A node that
+//! reaches a ceiling during one goes on with small writes, and one large one at a time, until rows have taken half of the gap.
 
+use super::memory_table::FreeMemory;
 use std::time::Duration;
 
 const MIB: u64 = 1 << 20;
@@ -25,6 +30,12 @@ const LITTLE_HEADROOM: u64 = 32 * MIB;
 const REPLICA_BYTES: u64 = 100 << 10;
 /// Writes under way may always take this much, so that a load reaches the ceiling instead of slowing down for ever.
 const HEADROOM_MIN: u64 = 4 * MIB;
+/// Writes stop this part below a ceiling.
+const GAP_PART: u64 = 32;
+/// Buffers that take this part of the reserve are a peak.
+const PEAK_PART: u64 = 16;
+/// What writes under way may take during a peak above the ceiling.
+const PEAK_HEADROOM: u64 = MIB;
 /// Fewer deleted bytes make no room. Otherwise each session that ends would interrupt a shortage.
 const DELETED_MIN: u64 = 256 << 10;
 /// For how long a node is short of memory before it is full. The allocator returns freed memory within two seconds.
@@ -51,6 +62,12 @@ pub(super) struct Reading {
     pub(super) replicas: u64,
     /// Anonymous bytes of the process, in memory or in swap. `None`: not known.
     pub(super) resident: Option<u64>,
+    /// The part of them that requests and answers take, or have just freed.
+    pub(super) buffers: u64,
+    /// Whether this node or a partner catches up, or has just done so.
+    pub(super) has_transfers: bool,
+    /// Bytes of files on tmpfs. The kernel counts them for its limit.
+    pub(super) files: u64,
 }
 
 /// How much room a node has.
@@ -62,11 +79,21 @@ pub(super) struct Verdict {
     pub(super) headroom: u64,
     /// Whether the resident bytes make the node full.
     pub(super) is_at_ceiling: bool,
+    /// What would be free without the buffers of clients.
+    pub(super) free: FreeMemory,
+    /// Whether clients or transfers take memory that will return.
+    pub(super) is_peak: bool,
 }
 
 impl Default for Verdict {
     fn default() -> Self {
-        Self { below_ceiling: u64::MAX, headroom: u64::MAX, is_at_ceiling: false }
+        Self {
+            below_ceiling: u64::MAX,
+            headroom: u64::MAX,
+            is_at_ceiling: false,
+            free: FreeMemory::UNLIMITED,
+            is_peak: false,
+        }
     }
 }
 
@@ -75,20 +102,40 @@ impl Default for Verdict {
 pub(super) struct Rule {
     /// The most stored bytes since the process came near a ceiling. `None`: it is not near one.
     stored_max: Option<u64>,
+    /// The stored bytes when it came near.
+    stored_first: Option<u64>,
     short_since: Option<Duration>,
+}
+
+/// The resident bytes at which a node is full, and those that its process must never reach.
+#[derive(Clone, Copy, Debug)]
+struct Ceiling {
+    full: u64,
+    top: u64,
+}
+
+impl Ceiling {
+    fn lower(self, other: Self) -> Self {
+        Self { full: self.full.min(other.full), top: self.top.min(other.top) }
+    }
 }
 
 impl Bounds {
     /// The ceiling that follows from the setting.
-    fn of_setting(&self, replicas: u64) -> u64 {
-        let besides = (self.limit / 8 + 24 * MIB).max(56 * MIB);
-        self.limit.saturating_add(besides + replicas * REPLICA_BYTES)
+    fn of_setting(&self, replicas: u64) -> Ceiling {
+        let base = self.limit.saturating_add(replicas * REPLICA_BYTES);
+        Ceiling {
+            full: base.saturating_add((self.limit / 8 + 24 * MIB).max(56 * MIB)),
+            top: base.saturating_add(self.limit / 100 * 15 + 60 * MIB),
+        }
     }
 
     /// The ceiling that follows from the kernel's limit. The rest is for reads, deletions, snapshots and the kernel itself.
-    fn of_kernel(&self) -> Option<u64> {
+    fn of_kernel(&self, files: u64) -> Option<Ceiling> {
         let allowed = self.process_bytes_max?;
-        Some(allowed - (allowed / 10).clamp((allowed / 4).min(40 * MIB), 2_048 * MIB))
+        let reserve = (allowed / 10).clamp((allowed / 4).min(40 * MIB), 2_048 * MIB);
+        let full = (allowed - reserve).saturating_sub(files);
+        Some(Ceiling { full, top: full + reserve })
     }
 }
 
@@ -103,41 +150,67 @@ impl Rule {
     pub(super) fn judge(&mut self, bounds: &Bounds, reading: &Reading, now: Duration) -> Verdict {
         let holds_little = reading.counted() < LITTLE_BYTES;
         let of_setting = bounds.is_alone.then(|| bounds.of_setting(reading.replicas));
-        let of_kernel = bounds.of_kernel().filter(|_| bounds.is_alone || !holds_little);
-        let ceiling = of_setting.filter(|_| !holds_little).into_iter().chain(of_kernel).min();
+        let of_kernel = bounds.of_kernel(reading.files).filter(|_| bounds.is_alone || !holds_little);
+        let ceiling = of_setting.filter(|_| !holds_little).into_iter().chain(of_kernel).reduce(Ceiling::lower);
+
         let mut verdict = match ceiling.zip(reading.resident) {
-            Some((ceiling, resident)) => self.below(ceiling, resident, reading.stored, now),
+            Some((ceiling, resident)) => self.below(ceiling, resident, reading, now),
             None => {
                 *self = Self::default();
                 Verdict::default()
             }
         };
+
         // A fast load must not jump from little to far above the ceiling.
         if let Some((ceiling, resident)) = of_setting.filter(|_| holds_little).zip(reading.resident) {
-            verdict.headroom = verdict.headroom.min(ceiling.saturating_sub(resident).max(LITTLE_HEADROOM));
+            verdict.headroom = verdict.headroom.min(ceiling.full.saturating_sub(resident).max(LITTLE_HEADROOM));
         }
         verdict
     }
 
-    fn below(&mut self, ceiling: u64, resident: u64, stored: u64, now: Duration) -> Verdict {
-        let gap = ceiling / 32;
+    fn below(&mut self, ceiling: Ceiling, resident: u64, reading: &Reading, now: Duration) -> Verdict {
+        let reserve = ceiling.top - ceiling.full;
+        let excused = reading.buffers.min(reserve / 2);
+        let below_ceiling = self.bytes_below(ceiling.full, resident.saturating_sub(excused), reading.stored);
+
+        let lasting = resident.saturating_sub(reading.buffers);
+        let spare = (ceiling.full - ceiling.full / GAP_PART).saturating_sub(lasting).max(below_ceiling);
+        let free = FreeMemory { spare, reserve };
+        let is_peak = reading.has_transfers || reading.buffers >= reserve / PEAK_PART;
+        let open = Verdict { free, is_peak, ..Verdict::default() };
+
+        if below_ceiling > 0 {
+            self.short_since = None;
+            let headroom = below_ceiling.saturating_sub(excused).max(HEADROOM_MIN);
+            return Verdict { below_ceiling, headroom, ..open };
+        }
+
+        let is_at_ceiling = self.short_since.is_some_and(|since| now.saturating_sub(since) >= GRACE);
+        let has_grown = self.stored_first.is_some_and(|first| reading.stored > first + ceiling.full / GAP_PART / 2);
+        if is_peak && !has_grown && !is_at_ceiling {
+            self.short_since = None;
+            return Verdict { below_ceiling: PEAK_HEADROOM, headroom: PEAK_HEADROOM, ..open };
+        }
+
+        self.short_since.get_or_insert(now);
+        Verdict { below_ceiling, headroom: 0, is_at_ceiling, ..open }
+    }
+
+    /// The bytes that writes may still add.
+    fn bytes_below(&mut self, ceiling: u64, resident: u64, stored: u64) -> u64 {
+        let gap = ceiling / GAP_PART;
         // Without this, a few freed buffers would end a shortage, and the next write would begin a new one.
         let hysteresis = if self.stored_max.is_some() { gap / 4 } else { 0 };
-        let below_ceiling = if resident + hysteresis < ceiling - gap {
+        if resident + hysteresis < ceiling - gap {
             self.stored_max = None;
+            self.stored_first = None;
             ceiling - gap - resident
         } else {
+            self.stored_first.get_or_insert(stored);
             let stored_max = self.stored_max.insert(self.stored_max.unwrap_or(0).max(stored));
             let deleted = *stored_max - stored;
             if deleted < DELETED_MIN { 0 } else { deleted.min(ceiling.saturating_sub(resident)) }
-        };
-        if below_ceiling > 0 {
-            self.short_since = None;
-            return Verdict { below_ceiling, headroom: below_ceiling.max(HEADROOM_MIN), is_at_ceiling: false };
         }
-        let short_since = *self.short_since.get_or_insert(now);
-        let is_at_ceiling = now.saturating_sub(short_since) >= GRACE;
-        Verdict { below_ceiling, headroom: 0, is_at_ceiling }
     }
 }
 
@@ -203,8 +276,8 @@ mod tests {
     fn no_ceiling_is_more_than_the_manual_says() {
         for limit in (0..24).map(|power| MIB << power) {
             let bounds = Bounds { limit, process_bytes_max: Some(limit / 4 * 5), is_alone: true };
-            assert!((limit..=limit + limit * 15 / 100 + 60 * MIB).contains(&bounds.of_setting(0)), "{limit}");
-            assert!(bounds.of_kernel().unwrap() < limit / 4 * 5, "{limit}");
+            assert!((limit..=limit + limit * 15 / 100 + 60 * MIB).contains(&bounds.of_setting(0).full), "{limit}");
+            assert!(bounds.of_kernel(0).unwrap().full < limit / 4 * 5, "{limit}");
         }
     }
 
@@ -232,6 +305,47 @@ mod tests {
             let verdict = rule.judge(&bounds(256, 9_000, true), &reading(stored, resident), now);
             assert_eq!(state(verdict), expected, "{why}");
         }
+    }
+
+    #[test]
+    fn buffers_fit_beside_any_rows_and_make_no_node_full() {
+        for allowed_mib in (7..=20).map(|power| 1 << power) {
+            let bounds = bounds(allowed_mib / 5 * 4, allowed_mib, true);
+            let judge = |reading: Reading| Rule::default().judge(&bounds, &reading, Duration::ZERO);
+            let readings = (15..100).map(|percent| reading(16, allowed_mib * percent / 100));
+
+            for quiet in readings.filter(|quiet| state(judge(*quiet)) == Open) {
+                let free = judge(quiet).free;
+                let buffers = free.for_requests() + free.for_answers(u64::MAX);
+                let resident = quiet.resident.unwrap() + buffers;
+                let busy = judge(Reading { resident: Some(resident), buffers, ..quiet });
+
+                assert_eq!((state(busy), busy.free), (Open, free), "{quiet:?}");
+                assert!(resident + busy.headroom + free.reserve / 2 <= allowed_mib * MIB, "{quiet:?}");
+                assert!(free.for_requests() >= 4 * MIB && free.for_answers(u64::MAX) >= 8 * MIB);
+            }
+        }
+    }
+
+    #[test]
+    fn a_peak_above_the_ceiling_stops_writes_only_when_rows_have_grown() {
+        let crowd = Reading { buffers: 5 * MIB, ..reading(140, 235) };
+        let transfer = Reading { has_transfers: true, ..reading(140, 235) };
+        for peak in [crowd, transfer] {
+            let mut rule = Rule::default();
+            let states = [(0, 140), (60, 142), (61, 144), (64, 144)].map(|(second, stored_mib)| {
+                let reading = Reading { stored: stored_mib * MIB, ..peak };
+                state(rule.judge(&bounds(204, 256, true), &reading, Duration::from_secs(second)))
+            });
+            assert_eq!(states, [Open, Open, Short, Full]);
+        }
+    }
+
+    #[test]
+    fn files_in_memory_count_only_for_the_limit_of_the_kernel() {
+        let with_files = Reading { files: 120 * MIB, ..reading(60, 100) };
+        let judge = |bounds| state(Rule::default().judge(&bounds, &with_files, Duration::ZERO));
+        assert_eq!([bounds(204, 256, true), bounds(100, 9_000, true)].map(judge), [Short, Open]);
     }
 
     #[test]

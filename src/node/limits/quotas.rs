@@ -9,7 +9,7 @@
 //! nodes together accept the rate, however the requests are spread. After a pause, each can accept the requests of one
 //! second before it hears of the others. The buckets are in debt for that afterwards.
 
-use super::admission::{RETRY_FULL_MS, refusal};
+use super::{admission::RETRY_FULL_MS, refusal::refusal};
 use meridian_base::words::counted;
 use meridian_base::{
     error::{Error, ErrorKind},

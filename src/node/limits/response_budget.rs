@@ -5,6 +5,9 @@
 //! ([`ResponseBudget::count`]), whether they are in an answer that waits for other partitions, in a queue, or in a
 //! connection's buffer.
 //!
+//! As the budget fills, scans first stop reading ahead, and then get shorter pages. Next, the pipelines that hold most wait. When
+//! the budget is used up, all large answers wait, and the server closes connections that read nothing.
+//!
 //! Invariants:
 //! * code that copies many bytes checks for room first, and counts the bytes in the same poll. So each thread can
 //!   exceed the limit by at most one long answer to a read;
@@ -15,9 +18,12 @@
 use bytes::Bytes;
 use meridian_base::error::{Error, Reason};
 use meridian_telemetry as telemetry;
-use std::sync::{
-    Arc,
-    atomic::{AtomicU64, Ordering},
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
 };
 use tokio::{
     sync::Notify,
@@ -30,16 +36,26 @@ pub const SMALL_RESPONSE_BYTES: u64 = 16 << 10;
 const COUNTED_BYTES_MIN: usize = 1 << 10;
 /// A client whose request was refused should try again after this time.
 const RETRY_MS: u32 = 500;
-/// One client can take this part of the budget.
-const SHARE_PART: u64 = 4;
+/// One client can take this part of what is left of the budget. For a lone client, that is a quarter of all.
+const SHARE_PART: u64 = 3;
+/// Scans read ahead while less than this part of the budget is used.
+const READ_AHEAD_PART: u64 = 4;
+/// Pages are not cut to sizes between these two. For each such size, the allocator would keep 4 MiB in each thread.
+const SHORT_PAGE_BYTES: u64 = 48 << 10;
+const LONG_PAGE_BYTES: u64 = 1 << 20;
+/// How often a waiting request checks whether its limit has risen.
+const CHECK_LIMIT_EVERY: Duration = Duration::from_millis(100);
 
 /// The bytes of the answers that clients have not read yet.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct ResponseBudget {
-    bytes_max: u64,
+    /// Not used in a share.
+    bytes_max: AtomicU64,
     used: AtomicU64,
     /// Notified when the bytes fall below the limit.
     freed: Notify,
+    /// Notified with each heartbeat while the budget is used up.
+    used_up: Notify,
     /// The budget of the node, if this is a share of it.
     whole: Option<Arc<Self>>,
 }
@@ -59,8 +75,11 @@ impl HeldBytes {
             if bytes > held {
                 budget.used.fetch_add(bytes - held, Ordering::Relaxed);
             } else if bytes < held {
-                let before = budget.used.fetch_sub(held - bytes, Ordering::Relaxed);
-                if before >= budget.bytes_max && before - (held - bytes) < budget.bytes_max {
+                let freed = held - bytes;
+                let limit = budget.limit();
+                let before = budget.used.fetch_sub(freed, Ordering::Relaxed);
+                // The limit of a share can rise by the same bytes.
+                if before >= limit && before - freed < limit + freed {
                     budget.freed.notify_waiters();
                 }
             }
@@ -90,14 +109,50 @@ impl ResponseBudget {
     /// A budget of `bytes_max` bytes.
     #[must_use]
     pub fn new(bytes_max: u64) -> Arc<Self> {
-        Arc::new(Self { bytes_max, used: AtomicU64::new(0), freed: Notify::new(), whole: None })
+        Arc::new(Self { bytes_max: bytes_max.into(), ..Self::default() })
     }
 
     /// The share of one client. Its bytes count for the whole budget, too.
     #[must_use]
     pub fn share(self: &Arc<Self>) -> Arc<Self> {
-        let bytes_max = self.bytes_max.div_ceil(SHARE_PART);
-        Arc::new(Self { bytes_max, used: AtomicU64::new(0), freed: Notify::new(), whole: Some(Arc::clone(self)) })
+        Arc::new(Self { whole: Some(Arc::clone(self)), ..Self::default() })
+    }
+
+    pub(super) fn resize(&self, bytes_max: u64) {
+        self.bytes_max.store(bytes_max, Ordering::Relaxed);
+        if !self.has_room() {
+            self.used_up.notify_waiters();
+        }
+    }
+
+    /// Waits for the next heartbeat at which the budget is used up.
+    pub async fn until_exhausted(&self) {
+        self.used_up.notified().await;
+    }
+
+    /// The shares of clients shrink as the budget fills, so the client that holds most waits first.
+    fn limit(&self) -> u64 {
+        let Some(whole) = &self.whole else { return self.bytes_max.load(Ordering::Relaxed) };
+        let (used, limit) = whole.used();
+        (limit.saturating_sub(used) / SHARE_PART).max(SMALL_RESPONSE_BYTES)
+    }
+
+    /// The bytes that a scan may read ahead now.
+    #[must_use]
+    pub fn read_ahead_bytes(&self) -> u64 {
+        let (used, limit) = self.used();
+        (limit / READ_AHEAD_PART).saturating_sub(used)
+    }
+
+    /// Most bytes of the next page of a scan or a watch. Long pages leave the last third to answers that cannot be divided.
+    #[must_use]
+    pub fn page_bytes_max(&self) -> u64 {
+        let (used, limit) = self.whole.as_deref().unwrap_or(self).used();
+        let left = if self.has_room() { (limit / 3 * 2).saturating_sub(used) } else { 0 };
+        match left / 4 {
+            long @ LONG_PAGE_BYTES.. => long,
+            short => short.clamp(SMALL_RESPONSE_BYTES, SHORT_PAGE_BYTES),
+        }
     }
 
     fn with_whole(&self) -> impl Iterator<Item = &Self> {
@@ -106,7 +161,7 @@ impl ResponseBudget {
 
     /// The share or the whole budget, if it is used up.
     fn exhausted(&self) -> Option<&Self> {
-        self.with_whole().find(|budget| budget.used.load(Ordering::Relaxed) >= budget.bytes_max)
+        self.with_whole().find(|budget| budget.used.load(Ordering::Relaxed) >= budget.limit())
     }
 
     /// Returns the same bytes, which count until their last slice is dropped.
@@ -129,7 +184,7 @@ impl ResponseBudget {
     /// The bytes that count now, and the limit.
     #[must_use]
     pub fn used(&self) -> (u64, u64) {
-        (self.used.load(Ordering::Relaxed), self.bytes_max)
+        (self.used.load(Ordering::Relaxed), self.limit())
     }
 
     /// Whether the bytes are below the limit.
@@ -153,7 +208,8 @@ impl ResponseBudget {
             let mut freed = std::pin::pin!(exhausted.freed.notified());
             freed.as_mut().enable();
             let (used, limit) = exhausted.used();
-            if used >= limit && timeout_at(until, freed).await.is_err() {
+            let check_at = until.min(Instant::now() + CHECK_LIMIT_EVERY);
+            if used >= limit && timeout_at(check_at, freed).await.is_err() && check_at == until {
                 return Err(exhausted.overloaded());
             }
         }
@@ -178,7 +234,26 @@ impl ResponseBudget {
 mod tests {
     use super::*;
     use futures_util::FutureExt as _;
-    use std::time::Duration;
+
+    #[test]
+    fn reading_ahead_gives_way_first_and_then_long_pages_and_the_largest_holders() {
+        const MIB: u64 = 1 << 20;
+        let budget = ResponseBudget::new(24 * MIB);
+        let [greedy, modest] = [budget.share(), budget.share()];
+        let mut holds = [greedy.hold(), modest.hold(), budget.hold()];
+        holds[0].set(2 * MIB);
+        holds[1].set(MIB);
+
+        let mut open_beside = |others_mib: u64| {
+            holds[2].set(others_mib * MIB);
+            [budget.read_ahead_bytes() > 0, budget.page_bytes_max() >= MIB, greedy.has_room(), modest.has_room()]
+        };
+        assert_eq!(open_beside(0), [true; 4]);
+        assert_eq!(open_beside(4), [false, true, true, true]);
+        assert_eq!(open_beside(10), [false, false, true, true]);
+        assert_eq!(open_beside(16), [false, false, false, true]);
+        assert_eq!(open_beside(21), [false; 4]);
+    }
 
     #[tokio::test(start_paused = true)]
     async fn bytes_count_until_their_last_slice_is_dropped() {

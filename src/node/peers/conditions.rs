@@ -16,6 +16,9 @@ use std::{
 };
 use tokio::time::Instant;
 
+/// How often a node renews the report that it shortens histories.
+const SHORTENED_TOLD_EVERY_MS: u64 = 10_000;
+
 /// In news, the time of the last whole check is rounded down to an hour.
 const CHECK_TIME_STEP_MS: u64 = 3_600_000;
 
@@ -33,6 +36,19 @@ pub(crate) struct Conditions {
 }
 
 impl Conditions {
+    /// Tells the log and the doctor that histories are shorter than asked for, because the memory or the disk is scarce.
+    pub(crate) fn note_short_history(&self, scarce: &str, bytes_per_replica: u64) {
+        self.update(|own| {
+            if !own.shortens_history() {
+                tracing::warn!(bytes_per_replica, "the {scarce} is short of room; the oldest history is given up");
+            }
+            // Each change of the condition is news in a large cluster.
+            if own.history_shortened_ms.is_none_or(|at| own.runs_ms.saturating_sub(at) >= SHORTENED_TOLD_EVERY_MS) {
+                own.history_shortened_ms = Some(own.runs_ms);
+            }
+        });
+    }
+
     pub(crate) fn new(hearsay: Arc<Hearsay>) -> Self {
         Self { hearsay, ..Self::default() }
     }

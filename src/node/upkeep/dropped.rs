@@ -3,12 +3,15 @@
 //! | who | when |
 //! |---|---|
 //! | the leader of the placement driver | their time is over, or the cluster has three quarters of the keyspaces or partitions that it can have |
-//! | a node with a replica of one | less than a sixteenth of its memory is left, or its memory or disk stays full although the logs have shrunk |
+//! | a node with a replica of one | rows leave less than a sixteenth of its memory, or its memory or disk stays full although the logs have shrunk |
+//!
+//! A node purges nothing for the buffers of its clients, and no keyspace that would free next to nothing.
 
 use crate::Node;
 use meridian_base::key::KeyspaceId;
 use meridian_env as env;
-use meridian_placement::{Command, Map, limits};
+use meridian_placement::{Command, Map, diagnosis::Kind, limits};
+use parking_lot::Mutex;
 use std::{sync::Arc, time::Duration};
 use tokio::time::Instant;
 
@@ -18,28 +21,41 @@ const PAUSE: Duration = Duration::from_secs(1);
 const FULL_FOR: Duration = Duration::from_secs(10);
 /// Most keyspaces that are purged at a time.
 const PURGED_MAX: usize = 64;
+/// Early purges help if they can free this part of the limit, or [`HELPFUL_BYTES`].
+const HELPFUL_PART: u64 = 256;
+const HELPFUL_BYTES: u64 = 16 << 20;
+/// For how long the doctor tells of an early purge.
+const TOLD_FOR: Duration = Duration::from_secs(3_600);
 
 /// What a node remembers between two looks.
 #[derive(Default)]
 pub(crate) struct Purger {
     asked_at: Option<Instant>,
     full_since: Option<Instant>,
+    /// When this node last purged a keyspace early.
+    purged_at: Arc<Mutex<Option<Instant>>>,
 }
 
 impl Purger {
     /// Asks the placement driver to purge what is due. If that fails, a later look asks again.
     pub(crate) fn look(&mut self, node: &Arc<Node>, map: &Map) {
         let now = Instant::now();
-        self.full_since = node.full().is_some().then(|| self.full_since.unwrap_or(now));
+        let is_full = node.admission.is_disk_full() || node.admission.memory.is_full_at_rest();
+        self.full_since = is_full.then(|| self.full_since.unwrap_or(now));
+        if self.purged_at.lock().take_if(|at| now - *at >= TOLD_FOR).is_some() {
+            node.set_host_fault(Kind::DroppedPurged, None);
+        }
+
         let dropped = map.policies().dropped();
         if dropped.is_empty() || self.asked_at.is_some_and(|at| now - at < PAUSE) {
             return;
         }
-        let is_here = |id: &KeyspaceId| map.partitions_of(*id).any(|partition| node.partition(partition.id).is_some());
-        let needs_room =
-            node.admission.memory.is_almost_full() || self.full_since.is_some_and(|at| now - at >= FULL_FOR);
-        let mut purged: Vec<_> =
-            dropped.iter().map(|(id, _)| *id).filter(|id| needs_room && is_here(id)).take(1).collect();
+
+        let early = self.exhausted_limit(node).and_then(|limit| {
+            let sizes = Vec::from_iter(dropped.iter().map(|(id, _)| (*id, bytes_here(node, map, *id))));
+            oldest_that_helps(&sizes, limit)
+        });
+        let mut purged = Vec::from_iter(early);
         let knows_time = node.is_clock_checked() && node.is_clock_compared();
         if knows_time && node.driver_group().is_some_and(|group| group.is_leader()) {
             purged.extend(due(map, node.now_ms()));
@@ -47,17 +63,63 @@ impl Purger {
         if purged.is_empty() {
             return;
         }
-        (self.asked_at, self.full_since) = (Some(now), None);
-        let named = dropped.into_iter().filter(|(id, _)| purged.contains(id));
-        let (node, named): (_, Vec<_>) = (Arc::clone(node), named.map(|(id, of)| (id, of.name.clone())).collect());
+
+        self.asked_at = Some(now);
+        self.full_since = None;
+        let named = dropped.into_iter().filter(|(id, _)| purged.contains(id)).map(|(id, of)| (id, of.name.clone()));
+        self.purge(Arc::clone(node), named.collect(), early);
+    }
+
+    /// The limit of the memory or the disk, if the node has a lasting need for more.
+    fn exhausted_limit(&self, node: &Node) -> Option<u64> {
+        let admission = &node.admission;
+        let stays_full = self.full_since.is_some_and(|at| at.elapsed() >= FULL_FOR);
+        if stays_full && admission.is_disk_full() {
+            return Some(admission.disk_bytes_max());
+        }
+        (stays_full || admission.memory.is_almost_full()).then(|| admission.memory.uses().limit)
+    }
+
+    fn purge(&self, node: Arc<Node>, keyspaces: Vec<(KeyspaceId, String)>, early: Option<KeyspaceId>) {
+        let deadline = Instant::now() + PAUSE;
+        let purged_at = Arc::clone(&self.purged_at);
         env::spawn(async move {
-            for (id, name) in named {
-                if node.driver().execute(&Command::PurgeKeyspace(id), now + PAUSE).await.is_ok() {
-                    tracing::info!(keyspace = name, needs_room, "the rows of a dropped keyspace are deleted");
+            for (id, name) in keyspaces {
+                if node.driver().execute(&Command::PurgeKeyspace(id), deadline).await.is_err() {
+                    continue;
+                }
+
+                let needs_room = early == Some(id);
+                tracing::info!(keyspace = name, needs_room, "the rows of a dropped keyspace are deleted");
+                if needs_room {
+                    *purged_at.lock() = Some(Instant::now());
+                    // Any user may see findings, but not the names of all keyspaces.
+                    node.set_host_fault(
+                        Kind::DroppedPurged,
+                        Some("its memory or disk was full; its log names the keyspace"),
+                    );
                 }
             }
         });
     }
+}
+
+/// About how many bytes the replicas of a keyspace take on this node.
+fn bytes_here(node: &Node, map: &Map, keyspace: KeyspaceId) -> u64 {
+    let replicas = map.partitions_of(keyspace).filter_map(|partition| node.partition(partition.id));
+    replicas.map(|here| here.gauges()).map(|of| of.held_bytes + of.history_bytes + of.session_bytes).sum()
+}
+
+/// Chooses among keyspaces with these sizes, of which the oldest comes first. Many small ones can help together.
+fn oldest_that_helps(sizes: &[(KeyspaceId, u64)], limit: u64) -> Option<KeyspaceId> {
+    let helpful = (limit / HELPFUL_PART).clamp(1, HELPFUL_BYTES);
+    let total: u64 = sizes.iter().map(|(_, bytes)| bytes).sum();
+    if total < helpful {
+        return None;
+    }
+
+    let least = helpful.min(total.div_ceil(sizes.len() as u64));
+    sizes.iter().find(|(_, bytes)| *bytes >= least).map(|(id, _)| *id)
 }
 
 /// The dropped keyspaces whose time is over, or whose places the cluster needs.
@@ -77,6 +139,17 @@ mod tests {
     use super::*;
     use meridian_base::key::{KeyKind, Layout};
     use meridian_placement::{CreateKeyspace, SplitPoints, policies::Dropped};
+
+    #[test]
+    fn only_keyspaces_that_free_enough_are_purged_early() {
+        let choice = |sizes: &[u64]| {
+            let sizes = Vec::from_iter((1..).map(KeyspaceId).zip(sizes.iter().copied()));
+            oldest_that_helps(&sizes, 1_000 * HELPFUL_PART).map(|id| id.0)
+        };
+        assert_eq!(choice(&[9, 900]), None);
+        assert_eq!(choice(&[9, 1_000, 50_000]), Some(2));
+        assert_eq!(choice(&[0, 400, 400, 400]), Some(2));
+    }
 
     #[test]
     fn a_dropped_keyspace_is_due_when_its_time_is_over() {

@@ -70,6 +70,7 @@ pub(crate) async fn run(node: Weak<Node>) {
         let map = this.routing.map();
         partners.follow(&this, &map);
         let examined = census.take(&this, map.version());
+        this.admission.memory.note_transfers(has_transfers(&this, &partners.nodes));
         memory.look(&this, &census, &examined);
         retention::release_unused(&examined);
         retention::follow_settings(&map, &examined);
@@ -113,6 +114,12 @@ pub(crate) async fn run(node: Weak<Node>) {
             warn_once(&mut was_wrong, is_wrong, "the wall clock differs much from those of the other nodes");
         }
     }
+}
+
+/// Whether this node or one of its partners catches up.
+fn has_transfers<'a>(node: &Node, partners: impl IntoIterator<Item = &'a NodeId>) -> bool {
+    let is_here = node.replicas.raft.incoming().running > 0 || !node.loading.catching_up.lock().is_empty();
+    is_here || partners.into_iter().any(|other| node.liveness.is_alive(*other) && is_absent(node, *other))
 }
 
 /// Whether another node is out of contact, or still loads or receives its replicas.

@@ -44,7 +44,7 @@ impl Watch {
     pub(super) fn look(&mut self, node: &Node, census: &Census, examined: &[Arc<Partition>]) {
         let guard = &node.admission.memory;
         measure(node, census);
-        retention::limit_memory(census, examined, guard.history_bytes_max());
+        retention::limit_memory(node, census, examined);
         guard.keep_allowances(|other| node.liveness.is_alive(other));
         let raft = &node.replicas.raft;
         let free = guard.free_bytes(raft.incoming().held_bytes);

@@ -147,12 +147,19 @@ pub(crate) fn release_unused(partitions: &[Arc<Partition>]) {
     }
 }
 
-/// Limits the changes that the replicas of this node remember to `bytes_max` together. A replica that has more drops the
+/// Limits the changes that the replicas of this node remember together. A replica that has more than its share drops the
 /// oldest ones with the next entry that it applies.
-pub(super) fn limit_memory(census: &Census, examined: &[Arc<Partition>], bytes_max: u64) {
-    let used = census.all().iter().map(|figures| figures.gauges.history_bytes).filter(|bytes| *bytes > 0);
-    let share = share(used.collect(), bytes_max);
+pub(super) fn limit_memory(node: &Node, census: &Census, examined: &[Arc<Partition>]) {
+    let guard = &node.admission.memory;
+    let bytes_max = guard.history_bytes_max();
+    let used = || census.all().iter().map(|figures| figures.gauges.history_bytes).filter(|bytes| *bytes > 0);
+    let share = share(used().collect(), bytes_max);
     examined.iter().for_each(|partition| partition.watchers().set_history_bytes_max(share));
+
+    // A replica that drops changes stays just below its share.
+    if guard.is_below_history_setting(bytes_max) && used().any(|bytes| bytes > share - share / 16) {
+        node.conditions.note_short_history("memory", share);
+    }
 }
 
 /// The most bytes that each replica may use, so that all together use at most `bytes_max`: replicas that use less leave

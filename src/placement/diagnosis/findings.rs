@@ -282,10 +282,14 @@ fn disk_full(view: &View<'_>) -> Option<Finding> {
 
 fn history_shortened(view: &View<'_>) -> Option<Finding> {
     let nodes = alive_with(view, |known| known.shortens_history);
-    let what = format!("within the last hour, {} gave up history to make room on the disk", words::all_of(&nodes));
+    let what =
+        format!("within the last hour, {} gave up history for lack of memory or disk space", words::all_of(&nodes));
     let details = "Reads at a time and watches reach back less far than asked for";
-    (!nodes.is_empty())
-        .then(|| Kind::HistoryShortened.finding(what, "Make room on the disk, or add nodes", details).on(&nodes))
+    (!nodes.is_empty()).then(|| {
+        Kind::HistoryShortened
+            .finding(what, "Delete rows, give the nodes more memory or disk space, or add nodes", details)
+            .on(&nodes)
+    })
 }
 
 fn snapshots_wait(view: &View<'_>) -> Option<Finding> {

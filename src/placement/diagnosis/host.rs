@@ -27,6 +27,8 @@ impl Kind {
             Self::NameLookups => "slow or failing look-ups of names",
             Self::UncleanStarts => "repeated unclean starts",
             Self::MemoryLimit => "less memory than the settings assume",
+            Self::MemoryShared => "other users of its memory",
+            Self::DroppedPurged => "a recent early deletion of a dropped keyspace",
             Self::CheckFailed => "a check that cannot be made",
             _ => return None,
         })
@@ -107,6 +109,14 @@ const fn advice(fault: Kind) -> (&'static str, &'static str) {
         Kind::MemoryLimit => (
             "Lower the setting, or give the node more memory",
             "The kernel would kill the node before it refuses writes",
+        ),
+        Kind::MemoryShared => (
+            "Give each node a container of its own, and keep its data on a disk",
+            "The kernel may kill the node before it refuses writes",
+        ),
+        Kind::DroppedPurged => (
+            "Delete rows, give the nodes more memory or disk space, or add nodes",
+            "Only a backup can restore that keyspace",
         ),
         _ => ("", "See docs/operate/host-checks.md (`meridian docs host-checks`)"),
     }

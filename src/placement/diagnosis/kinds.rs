@@ -159,7 +159,7 @@ kinds! {
     DiskFull = "disk_full", "operations.md#full-disk", Outage | Problem => alert("MeridianDiskFull", "30s");
     /// Little room is left on disks.
     DiskAlmostFull = "disk_almost_full", "operations.md#full-disk", Warning => alert("MeridianDiskAlmostFull", "5m");
-    /// Within the last hour, nodes gave up history to make room on their disks.
+    /// Within the last hour, nodes gave up history for lack of memory or disk space.
     HistoryShortened = "history_shortened", "operations.md#full-disk", Warning => None;
     /// A sync has not returned.
     HungDisk = "hung_disk", "operations.md#hung-disk", Outage | Problem => alert("MeridianDiskHangs", "0s");
@@ -218,6 +218,10 @@ kinds! {
     UncleanStarts = "unclean_starts", "host-checks.md#unclean-starts", Warning => alert("MeridianUncleanStarts", "0s");
     /// A node has less memory than `memory.bytes_max`.
     MemoryLimit = "memory_limit", "capacity.md#capacity", Warning => alert("MeridianMemoryLimit", "5m");
+    /// Other processes fill the control group of a node, or its files on tmpfs take much of its memory.
+    MemoryShared = "memory_shared", "capacity.md#what-the-kernel-counts", Warning => None;
+    /// Within the last hour, a node deleted a dropped keyspace before its time was over.
+    DroppedPurged = "dropped_purged", "capacity.md#what-a-node-deletes-by-itself", Warning => None;
     /// A check cannot be made. Let the node read `/proc` and its control group, or reissue a CA of X.509 version 1 as version 3.
     CheckFailed = "check_failed", "host-checks.md#checks-of-the-host", Warning => alert("MeridianCheckFailed", "5m");
 

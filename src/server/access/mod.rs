@@ -32,7 +32,7 @@ pub(crate) mod openness;
 
 use super::{
     Process,
-    port::{listen::Caller, newcomers::Newcomer},
+    port::{flow::Flow, listen::Caller, newcomers::Newcomer},
     process::audit::Who,
     respond,
 };
@@ -65,6 +65,7 @@ pub(super) struct Origin {
     pub(super) from: Option<SocketAddr>,
     /// The limits of the connection, until its client is recognized.
     pub(super) newcomer: Arc<Newcomer>,
+    pub(super) flow: Arc<Flow>,
 }
 
 impl Origin {

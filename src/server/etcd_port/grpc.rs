@@ -5,6 +5,7 @@ use crate::{
     Process,
     health::HealthService,
     port::{
+        flow::Flow,
         message::{self, Unreadable},
         response::{self, ResponseBody},
     },
@@ -27,17 +28,18 @@ pub(super) async fn answer(
     let (head, mut body) = request.into_parts();
     let answered = async {
         let method = Method::at(head.uri.path()).ok_or_else(|| Method::missing(head.uri.path()))?;
+        let flow = Arc::clone(&client.origin.flow);
         let call = Admitted::new(process, client, method, &head.headers).await?;
         let has_gzip = head.headers.get("grpc-encoding").is_some_and(|name| name == "gzip");
         if dispatch::is_stream(method) {
-            let requests = message::read_all(body, REQUEST_BYTES_MAX, has_gzip).map_err(unreadable).boxed();
+            let requests = message::read_all(body, REQUEST_BYTES_MAX, has_gzip, flow).map_err(unreadable).boxed();
             let replies =
                 Box::pin(dispatch::stream(call, requests)).await?.map_ok(|reply| vec![reply]).map_err(status_of);
             return Ok(stream::response_of(replies).map(|body| ResponseBody::Stream(body, None)));
         }
         let message = match has_gzip {
-            true => Box::pin(timeout(call.patience, read_gzip(body))).await,
-            false => timeout(call.patience, message::read(&mut body, REQUEST_BYTES_MAX)).await,
+            true => Box::pin(timeout(call.patience, read_gzip(body, flow))).await,
+            false => timeout(call.patience, message::read(&mut body, REQUEST_BYTES_MAX, &flow)).await,
         };
         let message = message.map_err(|_late| Fault::TIMED_OUT)?.map_err(unreadable)?;
         dispatch::answer(&call, message).await.map(response::of_message)
@@ -46,8 +48,8 @@ pub(super) async fn answer(
 }
 
 /// As [`message::read`].
-async fn read_gzip(body: Incoming) -> Result<bytes::Bytes, Unreadable> {
-    let mut messages = message::read_all(body, REQUEST_BYTES_MAX, true).boxed();
+async fn read_gzip(body: Incoming, flow: Arc<Flow>) -> Result<bytes::Bytes, Unreadable> {
+    let mut messages = message::read_all(body, REQUEST_BYTES_MAX, true, flow).boxed();
     let first = messages.try_next().await?.ok_or(Unreadable::Incomplete)?;
     messages.try_next().await.map(|_| first)
 }
@@ -66,6 +68,7 @@ fn status_of(fault: Fault) -> Status {
 fn unreadable(why: Unreadable) -> Fault {
     match why {
         Unreadable::TooLarge(_) => Fault::TOO_LARGE,
+        Unreadable::NoMemory(error) => Fault::from(*error),
         Unreadable::Compressed => {
             Fault::unimplemented("the message is not valid gzip, which is the only compression here")
         }

@@ -10,11 +10,17 @@ use super::{
     metrics_page, probes,
     rights::Client,
 };
-use crate::{Process, port::response::ResponseBody};
+use crate::{
+    Process,
+    port::{
+        flow::{Flow, RESERVED_BYTES_MIN},
+        response::ResponseBody,
+    },
+};
 use bytes::{Bytes, BytesMut};
 use futures_util::{StreamExt as _, stream};
 use http::{Request, Response, StatusCode, header};
-use http_body::Frame;
+use http_body::{Body as _, Frame};
 use http_body_util::{BodyExt as _, Full, StreamBody};
 use hyper::body::Incoming;
 use meridian_etcd::{self as etcd, Fault, Method, REQUEST_BYTES_MAX};
@@ -76,10 +82,11 @@ async fn call(
     if head.method != http::Method::POST || head.headers.contains_key(header::ORIGIN) {
         return Err(Fault::invalid("send the request with POST, and not from a web page"));
     }
+    let flow = Arc::clone(&client.origin.flow);
     let call = Admitted::new(process, client, method, &head.headers).await?;
     let described = descriptor(method);
     let (input, output) = (described.input(), described.output());
-    let mut requests: Messages = objects(body).map(move |object| from_json(&input, &object?)).boxed();
+    let mut requests: Messages = objects(body, flow).map(move |object| from_json(&input, &object?)).boxed();
     if !dispatch::is_stream(method) {
         let request = timeout(call.patience, requests.next()).await.map_err(|_late| Fault::TIMED_OUT)?;
         let reply = dispatch::answer(&call, request.transpose()?.unwrap_or_default()).await?;
@@ -119,11 +126,17 @@ fn from_json(kind: &MessageDescriptor, text: &[u8]) -> Result<Bytes, Fault> {
 }
 
 /// The JSON objects of a body, each as soon as it is complete. A client of a watch sends more of them later.
-fn objects(body: Incoming) -> Messages {
-    let next = |(mut body, mut text): (Incoming, Objects)| async move {
+fn objects(body: Incoming, flow: Arc<Flow>) -> Messages {
+    let next = |(mut body, mut text, flow): (Incoming, Objects, Arc<Flow>)| async move {
+        let mut reserved = None;
         loop {
             if let Some(object) = text.take()? {
-                return Ok(Some((object, (body, text))));
+                return Ok(Some((object, (body, text, flow))));
+            }
+
+            if reserved.is_none() {
+                let bytes = expected_bytes(text.bytes.len(), body.size_hint().exact());
+                reserved = flow.reserve(bytes)?.inspect(|_| flow.expect(bytes.saturating_sub(text.bytes.len())));
             }
             match body.frame().await {
                 Some(Ok(frame)) => text.bytes.extend_from_slice(frame.data_ref().map_or(&[], |data| data)),
@@ -132,7 +145,16 @@ fn objects(body: Incoming) -> Messages {
             }
         }
     };
-    stream::try_unfold((body, Objects::default()), next).boxed()
+    stream::try_unfold((body, Objects::default(), flow), next).boxed()
+}
+
+/// How long an object can get of which some bytes have arrived. `left` is the rest of the body, if the client has told its length.
+fn expected_bytes(arrived: usize, left: Option<u64>) -> usize {
+    match left {
+        Some(left) => arrived.saturating_add(left as usize).min(TEXT_BYTES_MAX),
+        None if arrived < RESERVED_BYTES_MIN => arrived,
+        None => TEXT_BYTES_MAX,
+    }
 }
 
 /// Finds the ends of JSON objects in a text that arrives in pieces. Looks at each byte once.

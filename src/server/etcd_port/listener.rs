@@ -11,9 +11,11 @@ use super::{
 use crate::{
     Process,
     access::{Origin, Proof},
-    calls::{self, GIVEN_UP_MAX, WINDOW_BYTES},
+    calls::{self, GIVEN_UP_MAX},
     port::{
         accept::Acceptor,
+        flow::CountedBody,
+        http2_sizes::Http2Sizes,
         listen::{self, Caller, Connection, KillSwitch},
         response::ResponseBody,
     },
@@ -29,7 +31,6 @@ use hyper_util::{
 use meridian_env::{self as env, net};
 use meridian_node::config::EtcdPort;
 use meridian_placement::etcd_keyspace;
-use meridian_proto::HTTP2_FRAME_BYTES;
 use meridian_service::etcd::Reach;
 use std::{convert::Infallible, pin::pin, sync::Arc, time::Duration};
 use tokio::sync::watch;
@@ -41,15 +42,17 @@ const PREFACE_BYTES: usize = 24;
 
 /// Accepts connections until the node stops.
 pub(crate) async fn serve(process: Arc<Process>, listener: net::Listener, port: EtcdPort, switch: KillSwitch) {
+    let sizes = Http2Sizes::of(&process.budgets);
     let mut http = auto::Builder::new(TokioExecutor::new());
     http.http1().timer(TokioTimer::new()).header_read_timeout(HEAD_MAX);
     // The settings of `calls::serve`, which gives their reasons. The two builders share no type or trait.
     http.http2()
         .timer(TokioTimer::new())
         .keep_alive_interval(crate::KEEPALIVE_EVERY)
-        .max_frame_size(HTTP2_FRAME_BYTES)
-        .initial_stream_window_size(WINDOW_BYTES.0)
-        .initial_connection_window_size(WINDOW_BYTES.1)
+        .max_frame_size(sizes.frame)
+        .max_send_buf_size(sizes.unsent)
+        .initial_stream_window_size(sizes.stream_window)
+        .initial_connection_window_size(sizes.connection_window())
         .max_concurrent_streams(None)
         .max_pending_accept_reset_streams(GIVEN_UP_MAX)
         .max_local_error_reset_streams(GIVEN_UP_MAX)
@@ -106,7 +109,8 @@ async fn serve_connection(
         newcomer.recognize_after(PREFACE_BYTES);
     }
     let (store, reach) = store_of(port, host.as_deref(), process.config.etcd_tls_suffix.as_deref());
-    let client = Arc::new(Client { origin: Origin { caller, from, newcomer }, proof, store, reach, users_version });
+    let origin = Origin { caller, from, newcomer, flow: connection.flow(calls::node_of(&process)) };
+    let client = Arc::new(Client { origin, proof, store, reach, users_version });
     let service = service_fn(|request| answer(Arc::clone(&process), Arc::clone(&client), request));
     let served = http.serve_connection(TokioIo::new(connection), service);
     calls::until_closed(&process, &client.origin, served, auto::Connection::graceful_shutdown).await;
@@ -128,17 +132,20 @@ async fn answer(
     process: Arc<Process>,
     client: Arc<Client>,
     request: Request<Incoming>,
-) -> Result<Response<ResponseBody>, Infallible> {
+) -> Result<Response<CountedBody>, Infallible> {
     let turn = client.origin.newcomer.begin_call().await;
     let is_grpc =
         request.headers().get(CONTENT_TYPE).is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"));
-    Ok(match is_grpc {
+
+    let flow = Arc::clone(&client.origin.flow);
+    let response = match is_grpc {
         true if request.uri().path().starts_with("/grpc.health.v1.Health/") => {
             Box::pin(grpc::health(process, request)).await.map(|body| ResponseBody::Stream(body, turn))
         }
         true => Box::pin(grpc::answer(process, client, request)).await,
         false => Box::pin(json::answer(process, client, request)).await,
-    })
+    };
+    Ok(response.map(|body| CountedBody { body, flow }))
 }
 
 #[cfg(test)]

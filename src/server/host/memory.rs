@@ -1,10 +1,17 @@
-//! Follows the memory that the process may use, which changes when a container is resized.
+//! Follows the memory that the process may use, which changes when a container is resized, and warns if others take it.
 
 use super::blocking;
-use crate::process::memory::{machine_bytes, read_limit};
-use meridian_node::{Budgets, config::NodeConfig};
+use crate::process::{
+    charges::{Charged, Charges},
+    memory::{is_on_tmpfs, machine_bytes, read_limit},
+};
+use meridian_node::{
+    Budgets,
+    config::{NodeConfig, Storage},
+};
 use meridian_placement::diagnosis::Kind;
-use std::path::Path;
+use meridian_telemetry::process::Status;
+use std::{fs, path::Path};
 
 pub(super) struct Check {
     /// The budgets for the last limit that could be read.
@@ -21,7 +28,7 @@ impl Check {
         let root = root.to_owned();
         let unknown = |why: &str| (Kind::CheckFailed, format!("the memory limit cannot be read: {why}"));
         let bytes = match blocking(move || read_limit(&root)).await {
-            Ok((Some(bytes), None)) => bytes,
+            Ok((Some(limit), None)) => limit.bytes,
             Ok((None, None)) => return cfg!(target_os = "linux").then(|| unknown("/proc/meminfo is missing")),
             Ok((_, Some(why))) | Err(why) => return Some(unknown(&why)),
         };
@@ -31,6 +38,39 @@ impl Check {
         }
         self.budgets = budgets;
         excess(config, bytes).map(|cause| (Kind::MemoryLimit, cause))
+    }
+}
+
+/// Where the kernel counts the files of this node, if they lie on tmpfs.
+pub(super) async fn files_in_memory(config: &NodeConfig) -> Option<Charges> {
+    let data = (config.storage == Storage::Disk).then(|| config.data.clone())?;
+    let found = blocking(move || {
+        let mountinfo = fs::read("/proc/self/mountinfo").ok()?;
+        let mut folders = [".", "log", "snapshots"].into_iter().filter_map(|name| data.join(name).canonicalize().ok());
+        folders.find(|folder| is_on_tmpfs(folder, &String::from_utf8_lossy(&mountinfo)))?;
+        Some(read_limit(Path::new("/")).0?.charges)
+    });
+    found.await.ok()?
+}
+
+/// Checks what else counts for the limit of this process. [`Check::look`] reports a limit that cannot be read.
+pub(super) async fn look_at_sharing(has_files: bool) -> Option<(Kind, String)> {
+    let cause = blocking(move || {
+        let limit = read_limit(Path::new("/")).0?;
+        sharing(limit.bytes, limit.charges.read(), Status::now()?.anonymous_bytes, has_files)
+    });
+    Some((Kind::MemoryShared, cause.await.ok()??.to_owned()))
+}
+
+/// `own` is the memory of this process. `has_files`: the node keeps files on tmpfs.
+const fn sharing(limit: u64, charged: Charged, own: u64, has_files: bool) -> Option<&'static str> {
+    let all = charged.processes + charged.tmpfs;
+    if has_files && charged.tmpfs >= limit / 4 {
+        Some("its data directory is on tmpfs, whose files take over a quarter of the memory")
+    } else if all >= limit / 10 * 9 && all.saturating_sub(own) >= limit / 10 {
+        Some("together with other processes, it takes over 90 % of what its control group allows")
+    } else {
+        None
     }
 }
 
@@ -52,7 +92,17 @@ fn excess(config: &NodeConfig, machine_bytes: u64) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::fs;
+
+    #[test]
+    fn the_doctor_hears_of_other_users_of_the_memory_only_if_they_matter() {
+        let cause = |processes, tmpfs, own, has_files| sharing(100, Charged { processes, tmpfs }, own, has_files);
+        assert_eq!(
+            [cause(95, 0, 90, false), cause(60, 0, 20, false), cause(9, 9, 9, true), cause(9, 50, 9, false)],
+            [None; 4]
+        );
+        assert!(cause(95, 0, 30, false).unwrap().contains("other processes"));
+        assert!(cause(20, 30, 20, true).unwrap().contains("tmpfs"));
+    }
 
     #[tokio::test]
     async fn the_budget_follows_the_limit_and_stays_if_that_cannot_be_read() {

@@ -14,9 +14,13 @@ pub(crate) mod restarts;
 mod send_queues;
 pub(crate) mod shortage;
 
-use crate::Process;
+use crate::{Process, process::memory::meter};
 use meridian_placement::diagnosis::Kind;
-use std::{path::Path, sync::Arc, time::Duration};
+use std::{
+    path::Path,
+    sync::{Arc, Weak},
+    time::Duration,
+};
 use tokio::{
     task::spawn_blocking,
     time::{Instant, sleep},
@@ -30,7 +34,7 @@ const CHECK_EVERY_MAX: Duration = Duration::from_secs(15);
 /// How often a process that is no node yet looks whether it has become one.
 const WAIT_EVERY: Duration = Duration::from_millis(200);
 /// The faults that the node sets itself.
-const OF_DISK: [Kind; 2] = [Kind::FilesLost, Kind::DiskUnchecked];
+const OF_NODE: [Kind; 3] = [Kind::DroppedPurged, Kind::FilesLost, Kind::DiskUnchecked];
 
 /// Faults with their causes.
 type Faults = Vec<(Kind, String)>;
@@ -56,23 +60,35 @@ pub(crate) async fn run(process: Arc<Process>) {
     let mut memory = memory::Check::new(process.budgets);
     let mut names = names::Check::default();
     let mut restarts = restarts::Check::default();
+    let tmpfs = memory::files_in_memory(&process.config).await;
+    let mut measured = Weak::new();
     loop {
         let mut faults = certificates.look(&process).await;
         let Ok(node) = process.running().map(|running| Arc::clone(running.responder.node())) else {
             sleep(WAIT_EVERY).await;
             continue;
         };
-        node.measure_process(crate::process::memory::meter(&process.config));
+        let is_new = !std::mem::replace(&mut measured, Arc::downgrade(&node)).ptr_eq(&measured);
+        if is_new {
+            node.measure_process(meter(&process.config, tmpfs.clone()));
+        }
+
         faults.extend(restarts.look(&process, node.clock().wall_ms()).await);
         let began = Instant::now();
         faults.extend(blocking(descriptors::look).await.unwrap_or_else(|why| Some((Kind::CheckFailed, why))));
         let pause = (PAUSE_FACTOR * began.elapsed()).clamp(CHECK_EVERY, CHECK_EVERY_MAX);
+
+        let budgets_before = memory.budgets;
         faults.extend(memory.look(&process.config, Path::new("/")).await);
-        node.resize_memory(&memory.budgets);
+        faults.extend(memory::look_at_sharing(tmpfs.is_some()).await);
+        if is_new || memory.budgets != budgets_before {
+            node.resize_memory(&memory.budgets);
+        }
+
         faults.extend(names.look(&node));
         let unwritten = process.running().ok().and_then(|running| running.owners.as_ref()?.failure());
         faults.extend(unwritten.map(|cause| (Kind::OwnerUnwritten, cause)));
-        for fault in Kind::of_host().filter(|fault| !OF_DISK.contains(fault)) {
+        for fault in Kind::of_host().filter(|fault| !OF_NODE.contains(fault)) {
             let causes: Vec<&str> =
                 faults.iter().filter(|(kind, _)| *kind == fault).map(|(_, cause)| &**cause).collect();
             node.set_host_fault(fault, (!causes.is_empty()).then(|| causes.join("; ")).as_deref());

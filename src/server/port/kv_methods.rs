@@ -55,6 +55,7 @@ pub(crate) fn unreadable(path: &str, why: Unreadable, bytes_max: usize) -> Statu
             let message = format!("the request has {bytes} bytes, and the limit is {bytes_max}");
             refused(path, Error::new(reason, message))
         }
+        Unreadable::NoMemory(error) => refused(path, *error),
         Unreadable::Incomplete => damaged(path, "its message is incomplete"),
         Unreadable::Compressed => {
             let mut status = Status::unimplemented("the request is compressed: turn compression off");

@@ -14,6 +14,7 @@
 
 use super::{
     accept::Acceptor,
+    flow::{Flow, Valve},
     newcomers::{Newcomer, Newcomers},
     rare::Rare,
     refusals,
@@ -21,6 +22,7 @@ use super::{
 use futures_util::{StreamExt as _, stream};
 use meridian_base::error::{Error, ErrorKind};
 use meridian_env::net;
+use meridian_node::Node;
 use meridian_tls::{self as tls, Protocol, Stream};
 use meridian_transport::{
     coalesce::CoalescedStream,
@@ -75,7 +77,14 @@ pub(crate) fn incoming(
                 std::future::pending::<()>().await;
             }
         });
-        Ok(Connection { stream: CoalescedStream::new(stream), killed, dead: false, newcomer: None, guests_max })
+        Ok(Connection {
+            stream: CoalescedStream::new(stream),
+            killed,
+            dead: false,
+            newcomer: None,
+            guests_max,
+            valve: Valve::default(),
+        })
     })
 }
 
@@ -107,6 +116,7 @@ pub(crate) struct Connection<S> {
     newcomer: Option<Arc<Newcomer>>,
     /// If it is a guest: how many guests there may be.
     guests_max: Option<usize>,
+    valve: Valve,
 }
 
 impl Connection<net::Stream> {
@@ -120,7 +130,7 @@ impl Connection<net::Stream> {
     pub(crate) async fn open(mut self, security: &Security, newcomer: Arc<Newcomer>) -> Option<Opened> {
         let first = self.first_byte().await?;
         let from = self.peer();
-        let Self { stream, killed, dead, guests_max, .. } = self;
+        let Self { stream, killed, dead, guests_max, valve, .. } = self;
         let stream = stream.into_inner();
         let calls = |stream| Connection {
             stream: CoalescedStream::new(stream),
@@ -128,6 +138,7 @@ impl Connection<net::Stream> {
             dead,
             newcomer: Some(newcomer),
             guests_max,
+            valve,
         };
         if first != tls::FIRST_BYTE {
             let is_frames = first == GREETING[0];
@@ -165,7 +176,7 @@ impl Connection<net::Stream> {
     ) -> Option<(Connection<Stream>, Caller, Option<Vec<u8>>, Option<String>)> {
         let first = self.first_byte().await?;
         let from = self.peer();
-        let Self { stream, killed, dead, guests_max, .. } = self;
+        let Self { stream, killed, dead, guests_max, valve, .. } = self;
         let stream = stream.into_inner();
         let (stream, caller, certificate, host) = if first == tls::FIRST_BYTE {
             let Some(certificates) = security.certificates() else {
@@ -192,7 +203,14 @@ impl Connection<net::Stream> {
             (Stream::Plain(stream), Caller::Plain, None, None)
         };
         Some((
-            Connection { stream: CoalescedStream::new(stream), killed, dead, newcomer: Some(newcomer), guests_max },
+            Connection {
+                stream: CoalescedStream::new(stream),
+                killed,
+                dead,
+                newcomer: Some(newcomer),
+                guests_max,
+                valve,
+            },
             caller,
             certificate,
             host,
@@ -213,6 +231,11 @@ impl Connection<net::Stream> {
 }
 
 impl Connection<Stream> {
+    /// The memory that it holds. `node` is `None` until the process has joined a cluster.
+    pub(crate) fn flow(&self, node: Option<Arc<Node>>) -> Arc<Flow> {
+        self.valve.flow(node)
+    }
+
     /// The certificate that the client has shown, in DER.
     pub(crate) fn certificate(&self) -> Option<&[u8]> {
         self.stream.get_ref().peer_certificate()
@@ -232,16 +255,20 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for Connection<S> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         self.check(cx)?;
         let this = &mut *self;
-        let Some(newcomer) = &this.newcomer else { return Pin::new(&mut this.stream).poll_read(cx, buf) };
-        if newcomer.poll_may_read(cx).is_pending() {
+        let is_unknown = this.newcomer.as_ref().is_some_and(|newcomer| newcomer.poll_may_read(cx).is_pending());
+        if is_unknown || this.valve.poll_may_read(cx).is_pending() {
             this.stream.nothing_to_read(cx)?;
             return Poll::Pending;
         }
+
         let before = buf.filled().len();
         let read = Pin::new(&mut this.stream).poll_read(cx, buf);
-        newcomer.count_read(buf.filled().len() - before);
-        if newcomer.is_recognized() {
-            this.newcomer = None;
+        let bytes = buf.filled().len() - before;
+
+        this.valve.count_read(bytes);
+        if let Some(newcomer) = &this.newcomer {
+            newcomer.count_read(bytes);
+            this.newcomer.take_if(|newcomer| newcomer.is_recognized());
         }
         read
     }
@@ -250,7 +277,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for Connection<S> {
 impl<S: AsyncWrite + Unpin> AsyncWrite for Connection<S> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         self.check(cx)?;
-        Pin::new(&mut self.stream).poll_write(cx, bytes)
+        Pin::new(&mut self.stream).poll_write(cx, bytes).map_ok(|bytes| self.valve.count_written(bytes))
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -268,7 +295,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Connection<S> {
         bufs: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         self.check(cx)?;
-        Pin::new(&mut self.stream).poll_write_vectored(cx, bufs)
+        Pin::new(&mut self.stream).poll_write_vectored(cx, bufs).map_ok(|bytes| self.valve.count_written(bytes))
     }
 
     fn is_write_vectored(&self) -> bool {

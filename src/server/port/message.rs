@@ -1,40 +1,43 @@
 //! Reads the messages of a gRPC call from the body of its request.
 //!
 //! Invariant: a message above the limit is refused by its prefix. Below it, memory is taken only for bytes that have
-//! arrived.
+//! arrived, or that the node's budget has granted.
 
-use bytes::{Buf as _, Bytes, BytesMut};
+use super::flow::Flow;
+use bytes::{Buf as _, Bytes};
 use futures_util::stream::{self, Stream};
 use http_body_util::BodyExt as _;
 use hyper::body::Body;
+use meridian_base::error::Error;
+use meridian_node::ReservedRequest;
 use meridian_proto::frame::PREFIX_BYTES;
-use std::io::Read as _;
+use std::{io::Read as _, sync::Arc};
 
 /// Why a call has no message.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Unreadable {
     /// The message has this many bytes, which is above the limit.
     TooLarge(usize),
     Compressed,
     /// The body ended before the message did, or the caller has left.
     Incomplete,
+    NoMemory(Box<Error>),
 }
 
 /// Reads a body to its end, and returns its first message. Copies nothing if that has arrived in one piece.
-pub(crate) async fn read(body: &mut (impl Body<Data = Bytes> + Unpin), bytes_max: usize) -> Result<Bytes, Unreadable> {
-    let mut collected = BytesMut::new();
+pub(crate) async fn read(
+    body: &mut (impl Body<Data = Bytes> + Unpin),
+    bytes_max: usize,
+    flow: &Flow,
+) -> Result<Bytes, Unreadable> {
+    let mut cutter = Cutter::default();
     let message = loop {
-        let piece = next_piece(body).await.ok_or(Unreadable::Incomplete)?;
-        if collected.is_empty()
-            && let Some(end) = end_of_message(&piece, bytes_max)?
-        {
-            break piece.slice(PREFIX_BYTES..end);
-        }
-        collected.extend_from_slice(&piece);
-        if let Some(end) = end_of_message(&collected, bytes_max)? {
-            break collected.freeze().slice(PREFIX_BYTES..end);
+        cutter.push(next_piece(body).await.ok_or(Unreadable::Incomplete)?);
+        if let Some(message) = cutter.next(bytes_max, flow)? {
+            break message;
         }
     };
+
     // HTTP/2 resets a stream that is answered before its request has ended.
     while next_piece(body).await.is_some() {}
     Ok(message)
@@ -45,22 +48,18 @@ pub(crate) fn read_all(
     body: impl Body<Data = Bytes> + Unpin,
     bytes_max: usize,
     has_gzip: bool,
+    flow: Arc<Flow>,
 ) -> impl Stream<Item = Result<Bytes, Unreadable>> {
-    stream::try_unfold((body, BytesMut::new()), move |(mut body, mut collected)| async move {
-        let mut is_compressed = false;
+    let cutter = Cutter { has_gzip, ..Cutter::default() };
+    stream::try_unfold((body, cutter, flow), move |(mut body, mut cutter, flow)| async move {
         loop {
-            if has_gzip && let Some(flag @ 1) = collected.first_mut() {
-                (*flag, is_compressed) = (0, true);
-            }
-            if let Some(end) = end_of_message(&collected, bytes_max)? {
+            if let Some(message) = cutter.next(bytes_max, &flow)? {
                 // Copied, because a watch keeps its keys for long, and they would keep the whole buffer.
-                let message = Bytes::copy_from_slice(&collected.split_to(end)[PREFIX_BYTES..]);
-                let message = if is_compressed { decompress(&message, bytes_max)? } else { message };
-                return Ok(Some((message, (body, collected))));
+                return Ok(Some((Bytes::copy_from_slice(&message), (body, cutter, flow))));
             }
             match next_piece(&mut body).await {
-                Some(piece) => collected.extend_from_slice(&piece),
-                None if collected.is_empty() => return Ok(None),
+                Some(piece) => cutter.push(piece),
+                None if cutter.begun.is_empty() => return Ok(None),
                 None => return Err(Unreadable::Incomplete),
             }
         }
@@ -71,9 +70,11 @@ pub(crate) fn read_all(
 #[derive(Default)]
 pub(crate) struct Cutter {
     /// The beginning of a message from earlier pieces.
-    begun: BytesMut,
+    begun: Vec<u8>,
+    reserved: Option<ReservedRequest>,
     /// The rest of the last piece.
     piece: Bytes,
+    has_gzip: bool,
 }
 
 impl Cutter {
@@ -84,24 +85,64 @@ impl Cutter {
     }
 
     /// The next message. `None`: more bytes are needed.
-    pub(crate) fn next(&mut self, bytes_max: usize) -> Result<Option<Bytes>, Unreadable> {
+    pub(crate) fn next(&mut self, bytes_max: usize, flow: &Flow) -> Result<Option<Bytes>, Unreadable> {
         if self.piece.is_empty() {
             return Ok(None);
         }
-        if !self.begun.is_empty() {
-            self.begun.extend_from_slice(&std::mem::take(&mut self.piece));
-            if end_of_message(&self.begun, bytes_max)?.is_none() {
-                return Ok(None);
-            }
-            self.piece = std::mem::take(&mut self.begun).freeze();
-        }
-        let Some(end) = end_of_message(&self.piece, bytes_max)? else {
-            self.begun.extend_from_slice(&std::mem::take(&mut self.piece));
-            return Ok(None);
+
+        let end = if self.begun.is_empty() { self.end_of_message(&self.piece, bytes_max)? } else { None };
+        let whole = match end.filter(|end| *end <= self.piece.len()) {
+            Some(end) => Some(self.piece.split_to(end)),
+            None => self.collect(bytes_max, flow)?,
         };
-        let mut message = self.piece.split_to(end);
+        let Some(mut message) = whole else { return Ok(None) };
+
+        let is_compressed = message[0] == 1;
         message.advance(PREFIX_BYTES);
-        Ok(Some(message))
+        if is_compressed { decompress(&message, bytes_max).map(Some) } else { Ok(Some(message)) }
+    }
+
+    pub(crate) fn waits_for_memory(&self) -> bool {
+        self.reserved.as_ref().is_some_and(|reserved| !reserved.is_granted())
+    }
+
+    /// Adds bytes of the piece to the message that has begun. Returns it with its prefix, if it is complete.
+    fn collect(&mut self, bytes_max: usize, flow: &Flow) -> Result<Option<Bytes>, Unreadable> {
+        self.fill_to(PREFIX_BYTES);
+        let Some(end) = self.end_of_message(&self.begun, bytes_max)? else { return Ok(None) };
+
+        if self.reserved.is_none() {
+            self.reserved = flow.reserve(end).map_err(|error| Unreadable::NoMemory(Box::new(error)))?;
+        }
+        if self.reserved.as_ref().is_some_and(ReservedRequest::is_granted) {
+            self.begun.reserve_exact(end - self.begun.len());
+        }
+
+        self.fill_to(end);
+        if self.reserved.is_some() {
+            flow.expect(end - self.begun.len());
+        }
+        if self.begun.len() < end {
+            return Ok(None);
+        }
+        self.reserved = None;
+        Ok(Some(std::mem::take(&mut self.begun).into()))
+    }
+
+    fn fill_to(&mut self, length: usize) {
+        let count = length.saturating_sub(self.begun.len()).min(self.piece.len());
+        self.begun.extend_from_slice(&self.piece.split_to(count));
+    }
+
+    /// Where the first message in `bytes` will end. `None`: its prefix is incomplete.
+    fn end_of_message(&self, bytes: &[u8], bytes_max: usize) -> Result<Option<usize>, Unreadable> {
+        let Some(mut prefix) = bytes.get(..PREFIX_BYTES) else { return Ok(None) };
+        if prefix.get_u8() > u8::from(self.has_gzip) {
+            return Err(Unreadable::Compressed);
+        }
+
+        let length = prefix.get_u32() as usize;
+        if length > bytes_max { Err(Unreadable::TooLarge(length)) } else { Ok(Some(PREFIX_BYTES + length)) }
     }
 }
 
@@ -112,16 +153,6 @@ fn decompress(gzip: &[u8], bytes_max: usize) -> Result<Bytes, Unreadable> {
         Ok(length) if length > bytes_max => Err(Unreadable::TooLarge(length)),
         Ok(_) => Ok(message.into()),
         Err(_) => Err(Unreadable::Compressed),
-    }
-}
-
-/// Where the first message in `bytes` ends. `None`: more bytes are needed.
-fn end_of_message(bytes: &[u8], bytes_max: usize) -> Result<Option<usize>, Unreadable> {
-    let Some(mut prefix) = bytes.get(..PREFIX_BYTES) else { return Ok(None) };
-    match (prefix.get_u8(), prefix.get_u32() as usize) {
-        (0, length) if length > bytes_max => Err(Unreadable::TooLarge(length)),
-        (0, length) => Ok(Some(PREFIX_BYTES + length).filter(|end| *end <= bytes.len())),
-        _ => Err(Unreadable::Compressed),
     }
 }
 
@@ -156,8 +187,8 @@ mod tests {
         for (bytes, want) in cases {
             for size in 1..=12 {
                 let frames = bytes.chunks(size).map(|piece| Ok::<_, ()>(Frame::data(Bytes::from_static(piece))));
-                let got = read(&mut StreamBody::new(stream::iter(frames)), 3).now_or_never().unwrap();
-                assert_eq!(got, want.map(Bytes::from), "{bytes:?} in pieces of {size}");
+                let got = read(&mut StreamBody::new(stream::iter(frames)), 3, &Flow::default()).now_or_never().unwrap();
+                assert_eq!(got, want.clone().map(Bytes::from), "{bytes:?} in pieces of {size}");
             }
         }
     }
@@ -171,7 +202,9 @@ mod tests {
             [&[1, 0, 0, 0, gzip.len() as u8], &*gzip].concat()
         };
         let read = async |bytes: Vec<u8>, has_gzip| {
-            read_all(http_body_util::Full::new(Bytes::from(bytes)), 100, has_gzip).collect::<Vec<_>>().await
+            read_all(http_body_util::Full::new(Bytes::from(bytes)), 100, has_gzip, Arc::default())
+                .collect::<Vec<_>>()
+                .await
         };
         let three = [packed(100), b"\0\0\0\0\x01a".to_vec(), packed(9_000)].concat();
         assert_eq!(read(three, true).await, [Ok(vec![7; 100].into()), Ok("a".into()), Err(Unreadable::TooLarge(101))]);
@@ -187,11 +220,11 @@ mod tests {
             let mut messages = Vec::new();
             for piece in body.chunks(size) {
                 cutter.push(piece.into());
-                messages.extend(std::iter::from_fn(|| cutter.next(5).unwrap()));
+                messages.extend(std::iter::from_fn(|| cutter.next(5, &Flow::default()).unwrap()));
             }
             assert_eq!(messages, ["one", "", "three"], "{size}");
             cutter.push(Bytes::from_static(b"\0\0\0\0\x06"));
-            assert_eq!(cutter.next(5), Err(Unreadable::TooLarge(6)));
+            assert_eq!(cutter.next(5, &Flow::default()), Err(Unreadable::TooLarge(6)));
         }
     }
 }

@@ -2,7 +2,9 @@
 
 pub(crate) mod accept;
 pub(crate) mod call_tasks;
+pub(crate) mod flow;
 pub(crate) mod guests;
+pub(crate) mod http2_sizes;
 pub(crate) mod kv_methods;
 pub(crate) mod listen;
 pub(crate) mod message;

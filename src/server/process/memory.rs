@@ -3,8 +3,9 @@
 //! The limit is the memory of the machine, or less if the process belongs to a control group (cgroup) with a limit, as
 //! in a container. Linux has two versions of control groups, and a process can belong to a group of each.
 //! `/proc/self/cgroup` names the groups, and `/proc/self/mountinfo` says where their files are. The limits of parent
-//! groups count as well.
+//! groups count as well. In version 1, `memory.stat` tells them even if the parents are not mounted.
 
+use super::charges::{Charges, figure};
 use meridian_node::{
     Meter,
     config::{NodeConfig, Storage},
@@ -24,6 +25,8 @@ use std::{
 const LIMITS_V1: &[&str] = &["memory.limit_in_bytes"];
 const LIMITS_V2: &[&str] = &["memory.max", "memory.high"];
 
+const MEMINFO: &str = "/proc/meminfo";
+
 static IS_DEDICATED: AtomicBool = AtomicBool::new(false);
 
 /// Says that this process runs one node and nothing else. `memory.bytes_max` then limits the whole process.
@@ -32,9 +35,10 @@ pub fn dedicate_process() {
 }
 
 /// Measures this process for a node with these settings. Without a data directory, its files are in the process too.
-pub(crate) fn meter(config: &NodeConfig) -> Meter {
+pub(crate) fn meter(config: &NodeConfig, tmpfs: Option<Charges>) -> Meter {
     Meter {
         read: Arc::new(|| Some(Status::now()?.anonymous_bytes)),
+        read_files: tmpfs.map(|charges| Arc::new(move || charges.read().tmpfs) as _),
         is_alone: IS_DEDICATED.load(Ordering::Relaxed) && config.storage == Storage::Disk,
     }
 }
@@ -42,13 +46,21 @@ pub(crate) fn meter(config: &NodeConfig) -> Meter {
 /// The memory that the process may use, in bytes. `None`: not known. `root` is the root directory of the machine's
 /// files.
 pub(crate) fn machine_bytes(root: &Path) -> Option<u64> {
-    read_limit(root).0
+    read_limit(root).0.map(|limit| limit.bytes)
+}
+
+/// The lowest limit of a process.
+pub(crate) struct MemoryLimit {
+    pub(crate) bytes: u64,
+    /// What counts for it.
+    pub(crate) charges: Charges,
 }
 
 /// As [`machine_bytes`]. Also names a file that exists and cannot be read: the real limit may then be lower.
-pub(crate) fn read_limit(root: &Path) -> (Option<u64>, Option<String>) {
+pub(crate) fn read_limit(root: &Path) -> (Option<MemoryLimit>, Option<String>) {
+    let in_root = |path: &Path| root.join(path.strip_prefix("/").unwrap_or(path));
     let mut failure = None;
-    let mut read = |path: &Path| match fs::read(root.join(path.strip_prefix("/").unwrap_or(path))) {
+    let mut read = |path: &Path| match fs::read(in_root(path)) {
         Ok(bytes) => Some(String::from_utf8_lossy(&bytes).into_owned()),
         Err(error) if error.kind() == io::ErrorKind::NotFound => None,
         Err(error) => {
@@ -57,18 +69,36 @@ pub(crate) fn read_limit(root: &Path) -> (Option<u64>, Option<String>) {
         }
     };
     let mut read_proc = |path: &str| read(Path::new(path)).unwrap_or_default();
-    let total = total_bytes(&read_proc("/proc/meminfo"));
+    let total = figure(&read_proc(MEMINFO), "MemTotal");
     let files = limit_files(&read_proc("/proc/self/cgroup"), &read_proc("/proc/self/mountinfo"));
-    // A group without a limit has "max" (version 2) or a huge number (version 1). A limit of 0 does not limit anything
-    // either: it is written for a moment to make the kernel reclaim memory.
-    let limits = files.iter().filter_map(|file| read(file)?.trim().parse::<u64>().ok()).filter(|limit| *limit > 0);
-    (limits.chain(total).min(), failure)
+
+    let of_machine = total.map(|bytes| MemoryLimit { bytes, charges: Charges::OfMachine(in_root(Path::new(MEMINFO))) });
+    let mut limits = Vec::from_iter(of_machine);
+    // The highest group with a limit comes first, because it has all that counts for it.
+    for file in files.iter().rev() {
+        let stat = file.with_file_name("memory.stat");
+        let own = read(file).and_then(|text| text.trim().parse::<u64>().ok());
+        let of_parents =
+            file.ends_with(LIMITS_V1[0]).then(|| figure(&read(&stat)?, "hierarchical_memory_limit")).flatten();
+
+        // A group without a limit has "max" (version 2) or a huge number (version 1). A limit of 0 does not limit anything
+        // either: it is written for a moment to make the kernel reclaim memory.
+        let bytes = own.into_iter().chain(of_parents).filter(|limit| *limit > 0).min();
+        limits.extend(bytes.map(|bytes| MemoryLimit { bytes, charges: Charges::OfGroup(in_root(&stat)) }));
+    }
+    (limits.into_iter().min_by_key(|limit| limit.bytes), failure)
 }
 
-/// `MemTotal` of `/proc/meminfo`.
-fn total_bytes(meminfo: &str) -> Option<u64> {
-    let line = meminfo.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
-    line.trim().strip_suffix("kB")?.trim().parse::<u64>().ok()?.checked_mul(1024)
+/// Whether a path without links lies on tmpfs, by the text of `/proc/self/mountinfo`.
+pub(crate) fn is_on_tmpfs(path: &Path, mountinfo: &str) -> bool {
+    let mounts = mountinfo.lines().filter_map(|line| {
+        let (place, kind) = line.split_once(" - ")?;
+        Some((unescaped(place.split(' ').nth(4)?), kind))
+    });
+
+    // Of two mounts at one point, the later one counts.
+    let nearest = mounts.filter(|(point, _)| path.starts_with(point)).max_by_key(|(point, _)| point.as_os_str().len());
+    nearest.is_some_and(|(_, kind)| kind.starts_with("tmpfs "))
 }
 
 /// The files with the limits for a process, from the text of its `/proc/self/cgroup` and `/proc/self/mountinfo`: first
@@ -220,5 +250,19 @@ mod tests {
         assert_eq!(machine_bytes(root.path()), Some(900_000));
         write("sys/fs/cgroup/memory/jobs/memory.limit_in_bytes", "800000\n");
         assert_eq!(machine_bytes(root.path()), Some(800_000));
+        write(
+            "sys/fs/cgroup/memory/memory.stat",
+            "cache 0\nhierarchical_memory_limit 700000\nhierarchical_memsw_limit 9\n",
+        );
+        assert_eq!(machine_bytes(root.path()), Some(700_000));
+    }
+
+    #[test]
+    fn the_nearest_mount_says_whether_a_folder_is_in_memory() {
+        let mounts = "1 0 8:1 / / rw - ext4 /dev/sda1 rw\n2 1 0:5 / /my\\040data rw - tmpfs none rw\n\
+             3 2 8:2 / /my\\040data/log rw - xfs /dev/sdb rw\n";
+        let found =
+            ["/my data/snapshots", "/my data/log", "/my database"].map(|path| is_on_tmpfs(Path::new(path), mounts));
+        assert_eq!(found, [true, false, false]);
     }
 }

@@ -5,6 +5,7 @@
 use crate::{
     Process,
     port::{
+        flow::Flow,
         message::{Cutter, Unreadable},
         rare::Rare,
     },
@@ -17,6 +18,7 @@ use meridian_base::error::Error;
 use std::{
     fmt::Display,
     pin::Pin,
+    sync::Arc,
     task::{Context, Poll, ready},
     time::Duration,
 };
@@ -27,9 +29,10 @@ const QUIET: Duration = Duration::from_millis(50);
 /// When the node stops, it reads requests for this long at most.
 const CLOSE_MAX: Duration = Duration::from_secs(1);
 
-pub(super) struct Inbox {
+pub(crate) struct Inbox {
     body: Incoming,
     cutter: Cutter,
+    flow: Arc<Flow>,
     bytes_max: usize,
     stop: Stop,
     /// Whether bytes have arrived since the pipeline last cleared this.
@@ -43,9 +46,21 @@ enum Stop {
 }
 
 impl Inbox {
-    pub(super) fn new(process: &Process, body: Incoming) -> Self {
+    pub(crate) fn new(process: &Process, body: Incoming, flow: Arc<Flow>) -> Self {
         let stop = Stop::Awaited(Rare::new(process.lifecycle.reached(Stage::Closing)));
-        Self { body, cutter: Cutter::default(), bytes_max: process.message_bytes_max(), stop, has_received: false }
+        Self {
+            body,
+            cutter: Cutter::default(),
+            flow,
+            bytes_max: process.message_bytes_max(),
+            stop,
+            has_received: false,
+        }
+    }
+
+    /// Whether the node holds up the next message.
+    pub(super) fn waits_for_memory(&self) -> bool {
+        self.cutter.waits_for_memory()
     }
 
     /// The next message. `None`: the client sends no more, or has left.
@@ -71,7 +86,7 @@ impl Inbox {
 
     fn poll_message(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Error>> {
         loop {
-            if let Some(message) = self.cutter.next(self.bytes_max).map_err(|why| self.refusal(why))? {
+            if let Some(message) = self.cutter.next(self.bytes_max, &self.flow).map_err(|why| self.refusal(why))? {
                 return Poll::Ready(Ok(Some(message)));
             }
             let Some(Ok(frame)) = ready!(Pin::new(&mut self.body).poll_frame(cx)) else { return Poll::Ready(Ok(None)) };
@@ -85,6 +100,8 @@ impl Inbox {
             Unreadable::TooLarge(bytes) => {
                 unreadable(format!("it has {bytes} bytes, and the limit is {}", self.bytes_max))
             }
+            // Earlier requests of the pipeline may have been applied.
+            Unreadable::NoMemory(error) => Error { outcome: None, ..*error },
             Unreadable::Compressed => unreadable("it is compressed"),
             Unreadable::Incomplete => unreadable("it is incomplete"),
         }

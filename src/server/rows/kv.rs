@@ -5,11 +5,12 @@
 //! The service does not use the server that tonic generates. tonic's part of a unary call (a router, layers, streams of one
 //! message in buffers of 8 KiB, four boxes) takes as much time as the read of a row.
 
-use super::{heartbeats::Heartbeats, pipeline::Pipeline, row_watch, shared_waits::SharedWaits};
+use super::{heartbeats::Heartbeats, inbox::Inbox, pipeline::Pipeline, row_watch, shared_waits::SharedWaits};
 use crate::{
     Process,
     access::Sender,
     port::{
+        flow::Flow,
         kv_methods::{Method, damaged, refused, unreadable},
         message,
         response::{self, ResponseBody},
@@ -17,7 +18,7 @@ use crate::{
     quotas,
 };
 use bytes::Bytes;
-use futures_util::{FutureExt as _, Stream, StreamExt as _, future};
+use futures_util::{FutureExt as _, Stream, StreamExt as _, TryStreamExt as _, future};
 use http::{Response, request::Parts};
 use hyper::{HeaderMap, body::Incoming};
 use meridian_base::{
@@ -50,11 +51,12 @@ impl KvService {
         sender: Sender,
         head: &Parts,
         mut body: Incoming,
+        flow: &Flow,
     ) -> Result<Response<ResponseBody>, Status> {
         let (path, bytes_max) = (head.uri.path(), self.0.message_bytes_max());
         let asked = grpc_timeout(&head.headers);
         let end = Instant::now() + patience(asked, Duration::MAX);
-        let message = timeout_at(end, message::read(&mut body, bytes_max)).await;
+        let message = timeout_at(end, message::read(&mut body, bytes_max, flow)).await;
         let message = message.map_err(|_late| refused(path, deadline_passed()))?;
         let message = message.map_err(|why| match why {
             // gRPC prescribes this code.
@@ -97,7 +99,10 @@ impl KvService {
             Method::WatchRows => {
                 let request = v1::WatchRowsRequest::decode(message).map_err(damaged)?;
                 let replies = Box::pin(row_watch::watch_rows(Arc::clone(&self.0), sender, request)).await?;
-                stream::response_of(replies.map(|reply| reply.map(|reply| vec![reply.encode_to_vec().into()])))
+                let service = self.clone();
+                stream::response_of(
+                    replies.map_ok(move |reply| vec![service.count_bytes(reply.encode_to_vec().into())]),
+                )
             }
         };
         Ok(self.0.lifecycle.end_when_closing(path, streamed).map(|body| ResponseBody::Stream(body, None)))
@@ -109,7 +114,7 @@ impl KvService {
         waits: Arc<SharedWaits>,
         sender: Sender,
         headers: &HeaderMap,
-        requests: Incoming,
+        requests: Inbox,
     ) -> Response<Body> {
         let pass_to = headers.get(stream::PASS_TO_HEADER).map(|node| node.to_str().unwrap_or_default().parse());
         let Ok(pass_to) = pass_to.transpose() else {

@@ -2,7 +2,7 @@
 
 mod bundles;
 mod heartbeats;
-mod inbox;
+pub(crate) mod inbox;
 mod job;
 pub(crate) mod kv;
 mod outbox;

@@ -10,7 +10,10 @@ use std::{
     sync::{Arc, OnceLock},
     task::{Context, Waker},
 };
+use tokio::sync::{Semaphore, SemaphorePermit};
 
+/// Reads that have found the share used up are repeated this many at a time. Their answers can exceed the share.
+const REPEATED_READS_MAX: usize = 2;
 /// Most answers in one message.
 const REPLIES_MAX: usize = 512;
 /// A message with this many bytes is sent without waiting for more answers, while its bytes are still in the CPU's
@@ -39,7 +42,30 @@ pub(super) struct Outbox {
 #[derive(Default)]
 struct Shared {
     queue: Mutex<Queue>,
+    share: Arc<PipelineShare>,
+}
+
+/// A pipeline's share of the memory for answers.
+pub(super) struct PipelineShare {
     budget: OnceLock<Arc<ResponseBudget>>,
+    repeats: Semaphore,
+}
+
+impl Default for PipelineShare {
+    fn default() -> Self {
+        Self { budget: OnceLock::new(), repeats: Semaphore::new(REPEATED_READS_MAX) }
+    }
+}
+
+impl PipelineShare {
+    pub(super) fn budget(&self, node: &Node) -> &Arc<ResponseBudget> {
+        self.budget.get_or_init(|| node.response_budget().share())
+    }
+
+    /// Each holder gives up by its deadline, which bounds this wait.
+    pub(super) async fn permit_to_repeat(&self) -> SemaphorePermit<'_> {
+        self.repeats.acquire().await.expect("it is never closed")
+    }
 }
 
 #[derive(Default)]
@@ -128,7 +154,11 @@ impl Ticket {
 
     /// The pipeline's share of the memory for answers.
     pub(super) fn budget(&self, node: &Node) -> &Arc<ResponseBudget> {
-        self.shared.budget.get_or_init(|| node.response_budget().share())
+        self.shared.share.budget(node)
+    }
+
+    pub(super) fn share(&self) -> Arc<PipelineShare> {
+        Arc::clone(&self.shared.share)
     }
 
     pub(super) const fn unanswered(&self) -> usize {

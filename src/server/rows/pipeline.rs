@@ -17,7 +17,7 @@
 //!   it;
 //! * at most [`EXECUTING_MAX`] requests of a pipeline are executed at a time. Further requests are not read from the
 //!   connection, so the client's flow control stops it from sending more. The same holds while the client reads no answers;
-//! * large answers to requests with a route take only a share of the memory for answers, so a client that does not read them
+//! * large answers to reads take only a share of the memory for answers, so a client that does not read them
 //!   leaves room for others;
 //! * requests that wait for changes or locks do not count there, or many watches would block everything else. There are at most
 //!   [`WATCHES_MAX`] of them. Further ones are refused.
@@ -36,7 +36,7 @@ use super::{
 use crate::{Process, Responder, access::Sender, process::lifecycle::Stage, quotas};
 use bytes::Bytes;
 use futures_util::FutureExt as _;
-use hyper::body::{Body, Frame, Incoming};
+use hyper::body::{Body, Frame};
 use meridian_base::{
     error::{Error, Reason},
     key::NodeId,
@@ -126,7 +126,7 @@ impl Pipeline {
         sender: Sender,
         pass_to: Option<NodeId>,
         heartbeats: Option<Heartbeats>,
-        requests: Incoming,
+        inbox: Inbox,
     ) -> Self {
         let client = Client {
             sender: Arc::new(sender),
@@ -137,7 +137,6 @@ impl Pipeline {
             waits,
             shared_writes: None,
         };
-        let inbox = Inbox::new(&process, requests);
         Self {
             process,
             inbox,
@@ -172,7 +171,7 @@ impl Pipeline {
         let is_idle = self.client.outbox.is_idle();
         match (&self.end, &mut self.heartbeats) {
             (Some(status), _) if is_idle => Poll::Ready(stream::end(status)),
-            (_, Some(heartbeats)) if !is_idle || self.inbox.has_received => {
+            (_, Some(heartbeats)) if !is_idle || self.inbox.has_received || self.inbox.waits_for_memory() => {
                 heartbeats.poll_due(cx).map(|()| Frame::data(Bytes::from_static(&[0; PREFIX_BYTES])))
             }
             _ => Poll::Pending,

@@ -87,7 +87,11 @@ impl Call<'_> {
         let mut served = 0;
         let answer = |(at, (key, row)): (usize, (Result<Bytes, Error>, Found))| {
             let (key, Some(row)) = (key?, row) else { unreachable!("every valid key was looked up") };
-            let row = row.map_err(|none| self.no_rows(none))?;
+            let mut row = row.map_err(|none| self.no_rows(none))?;
+            // The caller of a collected get may run long after the next bundle was read.
+            if let Some(large) = row.as_mut().filter(|row| value_bytes(row) > SMALL_RESPONSE_BYTES) {
+                large.value = self.answers.count(std::mem::take(&mut large.value));
+            }
             self.partition.counters().read(&key, row.as_ref().map_or(0, value_bytes));
             served += 1;
             let mut info = later.remove(&at).unwrap_or_else(|| info.clone());

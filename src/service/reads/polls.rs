@@ -19,7 +19,7 @@ use meridian_base::{
     key::{Tokens, Version},
 };
 use meridian_kv::{Changes, ChangesSpec, Keys, NoChanges, Position, RowChange, RowRef};
-use meridian_node::{SMALL_RESPONSE_BYTES, Watcher, hold_history};
+use meridian_node::{Watcher, hold_history};
 use meridian_proto::{op, v1};
 use meridian_telemetry as telemetry;
 use std::time::Duration;
@@ -97,7 +97,7 @@ impl Call<'_> {
         watcher: &Watcher,
         (bytes_max, until): (u64, Instant),
     ) -> Result<Option<v1::ScanReply>, Error> {
-        spec.bytes_max = if self.answers.has_room() { CHANGES_BYTES_MAX } else { SMALL_RESPONSE_BYTES };
+        spec.bytes_max = self.answers.page_bytes_max().min(CHANGES_BYTES_MAX);
         if bytes_max > 0 {
             spec.bytes_max = spec.bytes_max.min(bytes_max);
         }

@@ -87,7 +87,9 @@ impl<'a> RangeRead<'a> {
     ) -> Result<PackedPage, NoRows> {
         let asked = self.scan.map_or(0, |scan| u64::from(scan.page_bytes));
         self.spec.bytes_max = if asked == 0 { bytes_max } else { bytes_max.min(asked) };
-        let mut packer = rows::Packer::new(memory, self.expected_bytes(store).min(bytes_max) as usize);
+        // Rows take a little more than their keys and values, and a buffer that overflows is doubled.
+        let capacity = self.expected_bytes(store).min(self.spec.bytes_max + self.spec.bytes_max / 4);
+        let mut packer = rows::Packer::new(memory, capacity as usize);
         let (past, skipped) = self.pack(store, at, &mut packer)?;
         // The check of an earlier time must fail for each change since then.
         let has_check = self.scan.is_some_and(|scan| scan.with_checks);

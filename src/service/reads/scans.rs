@@ -106,7 +106,9 @@ impl Call<'_> {
     ) -> Result<(Vec<Result<PackedPage, NoRows>>, v1::ReadInfo), Error> {
         let (mut turn, bytes_max) = self.wait_to_pack(slice).await?;
         let mut own_memory = BytesMut::new();
-        let memory = turn.as_mut().map_or(&mut own_memory, |turn| &mut turn.memory);
+        // A short page that nobody reads would keep all the memory of a turn.
+        let shared = turn.as_mut().filter(|_| bytes_max == PAGE_BYTES_MAX as u64);
+        let memory = shared.map_or(&mut own_memory, |turn| &mut turn.memory);
         let point = slice.point;
         Ok(self.read_store(&point, |store| {
             let mut pages = Vec::with_capacity(reads.len());
@@ -155,7 +157,8 @@ impl Call<'_> {
         loop {
             let turn = if slice.needs_turn { Some(self.pages.turn().await) } else { None };
             if self.answers.has_room() || !slice.has_rows {
-                return Ok((turn, PAGE_BYTES_MAX as u64));
+                let allowed = if slice.has_rows { self.answers.page_bytes_max() } else { u64::MAX };
+                return Ok((turn, allowed.min(PAGE_BYTES_MAX as u64)));
             }
             let row_bytes = |store: &kv::Store| store.bytes() / store.rows().max(1);
             if self.partition.group().read(|machine, _| row_bytes(machine.store())) <= SMALL_RESPONSE_BYTES {

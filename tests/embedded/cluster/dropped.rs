@@ -23,7 +23,7 @@ async fn create(client: &Client, name: &str) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_makes_room_in_the_oldest_dropped_keyspace_first() {
+async fn a_node_makes_room_in_the_oldest_dropped_keyspace_that_helps() {
     let _time = virtual_time();
     let budgets = BudgetSettings { memory_bytes_max: Some(4 * bounds::MEMORY_BYTES_MIN), ..BudgetSettings::default() };
     let cluster = Cluster::start_with(1, 1, NodeConfig { budgets, ..NodeConfig::default() }).await;
@@ -35,13 +35,17 @@ async fn a_node_makes_room_in_the_oldest_dropped_keyspace_first() {
             eventually("room for a row", put).await;
         }
     };
-    for (name, rows) in [("older", 25), ("newer", 1)] {
+    for (name, rows) in [("empty", 0), ("older", 25), ("newer", 1)] {
         fill(name, rows).await;
         client.admin().drop_keyspace(name).await.unwrap();
     }
-    assert_eq!(dropped(&client).await, ["older", "newer"]);
+    assert_eq!(dropped(&client).await, ["empty", "older", "newer"]);
     fill("live", 20).await;
-    eventually("a purge", async || (dropped(&client).await == ["newer"]).then_some(())).await;
+    eventually("a purge", async || (dropped(&client).await == ["empty", "newer"]).then_some(())).await;
+
+    let is_told =
+        async || client.admin().diagnose(&[]).await.ok()?.findings.into_iter().find(|one| one.kind == "dropped_purged");
+    eventually("the doctor's finding", is_told).await;
 }
 
 #[tokio::test(start_paused = true)]

@@ -70,7 +70,7 @@ async fn measure_all(world: World, plan: Vec<Swelling>, short: Arc<Mutex<Option<
             let unplanned = if *short.lock().unwrap() == Some(n) { SWOLLEN_MIB[2] } else { USUAL_MIB };
             let bytes = planned.map_or(unplanned, |one| one.mib) << 20;
             life.node.resize_memory(&budgets);
-            life.node.measure_process(Meter { read: Arc::new(move || Some(bytes)), is_alone: true });
+            life.node.measure_process(Meter { read: Arc::new(move || Some(bytes)), read_files: None, is_alone: true });
         }
         sleep(PAUSE).await;
     }
@@ -119,4 +119,15 @@ impl Running {
             }
         }
     }
+}
+
+/// To be called when the clients have left.
+pub(crate) fn check_buffers_returned(world: &World) -> Result<(), String> {
+    for node in world.running().into_iter().map(|n| world.node(n)) {
+        let held = [node.request_budget().used().0, node.response_budget().used().0];
+        if held != [0, 0] || node.request_budget().is_exhausted() {
+            return Err(format!("requests and answers hold {held:?} bytes at {}", node.id()));
+        }
+    }
+    Ok(())
 }

@@ -48,6 +48,8 @@ const PAUSE: Duration = Duration::from_millis(100);
 /// After the faults, each step must be done within this time.
 const WITHIN: Duration = Duration::from_secs(40);
 
+pub(crate) use memory::check_buffers_returned;
+
 /// What a plan has chosen.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]

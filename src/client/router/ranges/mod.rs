@@ -95,6 +95,8 @@ struct Cursor {
     checks: OpenChecks,
     /// The latest pages in a row that each came from one partition.
     large_pages: usize,
+    /// What [`Caller::page_bytes_max`] has said last.
+    allowed_bytes: usize,
 }
 
 impl Cursor {
@@ -160,9 +162,10 @@ impl Cursor {
 
     /// Most bytes of keys and values in a page.
     fn page_bytes_max(&self) -> usize {
+        let allowed = self.allowed_bytes.min(query::PAGE_BYTES_MAX);
         match self.request.page_bytes as usize {
-            0 => query::PAGE_BYTES_MAX,
-            asked => asked.min(query::PAGE_BYTES_MAX),
+            0 => allowed,
+            asked => asked.min(allowed),
         }
     }
 
@@ -306,6 +309,7 @@ impl<C: Caller> Router<C> {
         let mut cursor = match pages {
             Pages::End => return None,
             Pages::Ahead(mut ahead) => {
+                ahead.set_reach(self.caller().reach());
                 let read = |scan, is_awaited| {
                     let router = self.clone();
                     // What is read ahead must fail early enough for another attempt.
@@ -323,6 +327,8 @@ impl<C: Caller> Router<C> {
                 Err(error) => return Some((Err(error), Pages::End)),
             },
         };
+
+        cursor.allowed_bytes = self.caller().page_bytes_max();
         let page = match is_first {
             true => self.first_page(&mut cursor, deadline).await,
             false => Box::pin(self.next_page(&mut cursor, None, deadline)).await,
@@ -410,6 +416,7 @@ impl<C: Caller> Router<C> {
             listed: Vec::new(),
             checks: OpenChecks::default(),
             large_pages: 0,
+            allowed_bytes: self.caller().page_bytes_max(),
             request: scan,
         };
         if !token.is_empty() {
@@ -444,11 +451,11 @@ impl<C: Caller> Router<C> {
         let may_pass_on = cursor.progress.fetched() == 0 && cursor.request.delimiter.is_empty();
         // Of each answer, how many rows it had, and their bytes as they came.
         let mut answers = Vec::new();
-        let (bytes_max, mut details_bytes) = (cursor.page_bytes_max(), 0);
+        let mut details_bytes = 0;
         let is_difference = cursor.request.since.is_some();
         let left = if is_difference || cursor.request.with_checks { cursor.progress.rest() } else { None };
         let mut flight = FuturesUnordered::new();
-        while !cursor.progress.take_rows(&mut page, rows_max, bytes_max) && !cursor.progress.is_done() {
+        while !cursor.progress.take_rows(&mut page, rows_max, cursor.page_bytes_max()) && !cursor.progress.is_done() {
             let is_long = is_difference && reply.reads.len() >= DIFFERENCE_ANSWERS_MAX * cursor.sharers;
             if cursor.sharers == 1 && details_bytes >= DETAILS_BYTES_MAX || is_long && cursor.progress.rest() != left {
                 break;
@@ -461,6 +468,7 @@ impl<C: Caller> Router<C> {
             }
             let answered = if first.is_some() { first.take() } else { flight.next().await };
             let (part, result) = answered.ok_or_else(nothing_to_wait_for)?;
+            cursor.allowed_bytes = self.caller().page_bytes_max();
             match result {
                 Ok((covered, mut answer)) => {
                     unpack_rows(&mut answer)?;

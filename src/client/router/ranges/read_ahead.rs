@@ -142,6 +142,11 @@ impl<'a> ReadAhead<'a> {
         Self { large_pages: LARGE_AFTER_PAGES, page_rows: rows_of(last), ..Self::new(request, reach) }
     }
 
+    /// Changes the limits for further pages.
+    pub(super) const fn set_reach(&mut self, reach: Reach) {
+        self.reach = reach;
+    }
+
     /// Sets the round trip to the cluster.
     #[must_use]
     pub fn over(self, round_trip: Duration) -> Self {

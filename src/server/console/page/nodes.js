@@ -3,7 +3,12 @@ import { html, useEffect, useState } from './view.js';
 import { call } from './net.js';
 import { bytes, Dialog, many, Message, micros, nodeName, Table, Used } from './parts.js';
 
-const BUDGETS = { node_writes: 'writes that wait', node_bytes: 'of waiting writes', answer_bytes: 'of unread answers' };
+const BUDGETS = {
+  node_writes: 'writes that wait',
+  node_bytes: 'of waiting writes',
+  request_bytes: 'of arriving requests',
+  answer_bytes: 'of unread answers',
+};
 /** A budget is shown when a quarter of it is used. */
 const matters = ({ name, used, limit }) => BUDGETS[name] && limit > 0 && used >= limit / 4;
 
