@@ -133,11 +133,18 @@ fn a_returning_node_takes_only_the_snapshots_that_fit_into_its_memory() {
 }
 
 fn a_crash_in_a_catch_up_without_free_memory_loses_nothing() {
-    let mut settings = short_logs(1 << 20);
+    // During the transfer, and while the log is purged behind the new snapshot.
+    for ms_after_end in [None, Some(0), Some(2), Some(20)] {
+        crash_in_a_catch_up(ms_after_end);
+    }
+}
+
+fn crash_in_a_catch_up(ms_after_end: Option<u64>) {
+    let mut settings = short_logs(256 << 10);
     settings.raft.free_memory_max = 0;
     simulate(4, settings, async |world| {
         world.form(3).await;
-        let mut rows = Rows::create(&world, 1, 20).await;
+        let mut rows = Rows::create(&world, 1, 48).await;
         // Node 3 then has its rows in a snapshot.
         rows.write(2 * rows.count()).await;
         let id = rows.ids()[0];
@@ -151,22 +158,19 @@ fn a_crash_in_a_catch_up_without_free_memory_loses_nothing() {
             }
         };
 
-        // During the transfer, and while the log is purged behind the new snapshot.
-        for ms_after_end in [None, Some(0), Some(2), Some(20)] {
-            rows.overwrite_without_node_3().await;
-            until(|incoming| incoming.done_bytes > 0).await;
-            assert_eq!(world.node(3).incoming_snapshots().held_bytes, 0, "the new rows are only in the file");
-            assert_eq!(rows_at_3(), Some(20));
+        rows.overwrite_without_node_3().await;
+        until(|incoming| incoming.done_bytes > 0).await;
+        assert_eq!(world.node(3).incoming_snapshots().held_bytes, 0, "the new rows are only in the file");
+        assert_eq!(rows_at_3(), Some(48));
 
-            if let Some(ms) = ms_after_end {
-                until(|incoming| incoming.running == 0).await;
-                sleep(Duration::from_millis(ms)).await;
-            }
-            world.crash(3, Lose::All).await;
-            world.restart(3);
-            world.until_stable().await;
-            assert_eq!(rows_at_3(), Some(20));
+        if let Some(ms) = ms_after_end {
+            until(|incoming| incoming.running == 0).await;
+            sleep(Duration::from_millis(ms)).await;
         }
+        world.crash(3, Lose::All).await;
+        world.restart(3);
+        world.until_stable().await;
+        assert_eq!(rows_at_3(), Some(48));
     });
 }
 
