@@ -146,6 +146,7 @@ impl Shrinker {
         self.attempt(|plan| plan.upgrade_at_ms = None);
         self.attempt(|plan| plan.room.histories = false);
         self.attempt(|plan| plan.room.past = false);
+        self.attempt(|plan| plan.room.large_rows = false);
         self.attempt(|plan| plan.room.memory.clear());
         self.attempt(|plan| plan.room.disks = None);
         self.attempt(|plan| plan.room.disks.iter_mut().for_each(|disks| disks.filled.clear()));

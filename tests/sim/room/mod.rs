@@ -5,9 +5,11 @@
 //! | `histories` | the keyspaces of all workloads get a history | those of the workloads |
 //! | `disks` | a client fills the disks and deletes its rows again; other files fill single disks | writes work after the deletion, and beside one full disk |
 //! | `memory` | processes take more memory for a while | a full member stops puts but no deletes, and puts work again afterwards |
+//! | `large_rows` | with tight transfers, snapshots have to wait for each other | all replicas become equal |
 //! | `past` | a keyspace with a history is emptied, so the cluster wants to merge it | its rows can still be read at an earlier time |
 
 mod disks;
+mod large_rows;
 mod memory;
 mod past;
 
@@ -59,6 +61,8 @@ pub(crate) struct Room {
     pub(crate) past: bool,
     #[serde(default)]
     pub(crate) memory: Vec<memory::Swelling>,
+    #[serde(default)]
+    pub(crate) large_rows: bool,
 }
 
 impl Room {
@@ -70,6 +74,7 @@ impl Room {
             disks: rng.random_bool(0.2).then_some(disks),
             past: rng.random_bool(0.1),
             memory: memory::Swelling::draw(&mut stream(seed, "memory"), nodes, chaos_ms),
+            large_rows: stream(seed, "large rows").random_bool(0.5),
         }
     }
 }
@@ -91,6 +96,12 @@ pub(crate) fn start(world: &World, plan: &Arc<Plan>) -> Running {
             }
         });
     }
+
+    if plan.room.large_rows && plan.raft.has_tight_transfers && plan.room.disks.is_none() {
+        spawn(large_rows::overwrite(world.clone(), plan.chaos_ms));
+        world.count("transfers/large-rows");
+    }
+
     Running {
         world: world.clone(),
         disks: plan.room.disks.clone().map(|disks| disks::start(world, disks, plan.chaos_ms)),
