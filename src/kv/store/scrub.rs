@@ -83,6 +83,25 @@ mod tests {
     }
 
     #[test]
+    fn a_split_hides_no_flipped_bit_in_a_row_that_is_newer_than_the_sorting() {
+        let at = [100; 8];
+        for key in 0..200_u8 {
+            let mut halves = [store(), store()];
+            let mut next = Some(bytes::Bytes::new());
+            while let Some(from) = next {
+                next = halves[0].state.table.sort_for_split(&at, &from).map(bytes::Bytes::copy_from_slice);
+            }
+            halves[0].state.table.put(&[key, 1], b"value", 2, Expiry::NEVER);
+            halves[0].flip_bit(&[key, 1], false);
+
+            halves[1].state.table = halves[0].state.table.split_off(&at, Layout::Hashed);
+            for half in &halves {
+                assert_eq!(bad_blocks(half) > 0, half.state.table.get(&[key, 1]).is_some(), "{key}");
+            }
+        }
+    }
+
+    #[test]
     fn a_snapshot_notices_a_flipped_bit_before_its_end() {
         for is_flipped in [false, true] {
             let mut store = store();

@@ -161,6 +161,7 @@ impl Block {
         let leaf_at = self.bounds.floor(probe.key);
         let added = Sums::of(probe.key, probe.crc, row);
         self.count_in(leaf_at, added, row.expiry);
+        self.buffers.sides.iter_mut().for_each(|sides| sides.add_digest(probe.key, added.digest));
         let leaf = &mut self.leaves[leaf_at];
         let Some(at) = leaf.find(probe, &self.buffers) else {
             let gap = Gap { leaf: leaf_at, at: leaf.rank(probe.key, &self.buffers) };
@@ -188,6 +189,7 @@ impl Block {
         if let Some(moving) = self.buffers.moving_sums(new_place) {
             *moving += added;
         }
+        self.buffers.sides.iter_mut().for_each(|sides| sides.add_digest(probe.key, replaced.digest.wrapping_neg()));
         *place = new_place;
         self.compact_if_sparse();
         Some(Gone { expiry, row: needed })
@@ -241,6 +243,7 @@ impl Block {
     /// Adds a row that is in the buffers already, and whose key is greater than all others.
     #[inline]
     pub(super) fn push(&mut self, tag: u8, place: Place, sums: Sums, expiry: Expiry) {
+        self.buffers.sides = None;
         if self.end().at == LEAF_ROWS {
             self.bounds.insert(self.leaves.len(), self.buffers.key(place).into());
             self.leaves.push(Leaf::default());
@@ -265,6 +268,7 @@ impl Block {
         if let Some(moving) = self.buffers.moving_sums(place) {
             *moving -= removed;
         }
+        self.buffers.sides.iter_mut().for_each(|sides| sides.add_digest(probe.key, removed.digest.wrapping_neg()));
         self.note_removal(leaf_at, version);
         self.merge_leaf_if_small(leaf_at);
         self.compact_if_sparse();
@@ -341,7 +345,13 @@ impl Block {
             *place = self.buffers.adopt(&mut old, *place);
         }
         let ends = [staying_end, self.buffers.seal()];
-        self.buffers.sides = Some(Box::new(Sides { at: at.into(), ends, dead: [0; 2], moving: sums }));
+
+        let mut sides = Sides { at: at.into(), ends, dead: [0; 2], moving: sums, moving_digest: sums.digest };
+        for place in self.leaves.iter().flat_map(Leaf::places).filter(|place| place.is_large()) {
+            let (key, row) = self.buffers.get(*place).parts();
+            sides.add_digest(key, row.digest(Probe::new(key).crc));
+        }
+        self.buffers.sides = Some(Box::new(sides));
     }
 
     /// Divides the rows between two blocks with the same lower bound: the two sides of a hashed split at this position.
@@ -367,6 +377,10 @@ impl Block {
                 let place = parts[side].buffers.adopt(&mut self.buffers, *place);
                 parts[side].push(*tag, place, sums, expiry);
             }
+        }
+
+        if let Some(sides) = &self.buffers.sides {
+            parts[MOVES].sums.digest = sides.moving_digest;
         }
         self.sums -= parts[MOVES].sums;
         parts[STAYS].sums = self.sums;
@@ -435,6 +449,7 @@ impl Block {
         let seam = self.leaves.len();
         self.bounds.append(next.bounds);
         self.leaves.append(&mut next.leaves);
+        self.buffers.sides = None;
         self.sums += next.sums;
         self.next_end_ms = earlier(self.next_end_ms, next.next_end_ms);
         self.last_removal = self.last_removal.max(next.last_removal);
