@@ -317,6 +317,25 @@ pub struct Restore {
     end: Option<(u64, u64)>,
     /// Whether each frame's rows and changes are dropped once they are checked.
     is_check: bool,
+    dropped: DroppedRows,
+}
+
+/// What a check remembers of the rows of earlier frames.
+#[derive(Debug, Default)]
+struct DroppedRows {
+    count: u64,
+    digest: u64,
+    last_key: Option<Vec<u8>>,
+}
+
+impl DroppedRows {
+    fn add(&mut self, table: &Table) {
+        self.count += table.len();
+        self.digest = self.digest.wrapping_add(table.digest());
+        if let Some(key) = table.last_key() {
+            self.last_key = Some(key.to_vec());
+        }
+    }
 }
 
 #[derive(Debug)]
@@ -335,7 +354,7 @@ impl Restore {
         Self::default()
     }
 
-    /// A restore that checks the frames and keeps no rows. Its result owns no keys, and so refuses every request.
+    /// A restore that makes all checks and keeps no rows. Its result owns no keys, and so refuses every request.
     #[must_use]
     pub fn checking() -> Self {
         Self { is_check: true, ..Self::default() }
@@ -369,7 +388,7 @@ impl Restore {
             self.frame_at += length as u64;
             taken += length;
             if self.is_check {
-                self.table = Table::default();
+                self.dropped.add(&std::mem::take(&mut self.table));
                 self.changes.clear();
             }
         }
@@ -383,23 +402,9 @@ impl Restore {
         let (Some(mut header), Some((rows, digest)), true) = (self.header, self.end, self.pending.is_empty()) else {
             return fail("the snapshot ends too early".to_owned());
         };
-        if self.is_check {
-            let Header { mut bounds, sessions, .. } = header;
-            bounds.set_sealed(Some(u64::MAX));
-            let sessions = Sessions::new(*sessions.limits(), 0);
-            return Ok(State {
-                bounds,
-                table: self.table,
-                sessions,
-                applied: 0,
-                last_version: 0,
-                extra: None,
-                records: Records::default(),
-            });
-        }
-
-        if rows != self.table.len() {
-            return fail(format!("it should have {} and has {}", counted(rows, "row"), self.table.len()));
+        let found = self.table.len() + self.dropped.count;
+        if rows != found {
+            return fail(format!("it should have {} and has {found}", counted(rows, "row")));
         }
         if planted(Bug::SnapshotWithoutLastRow)
             && let Some(last) = self.table.last_key().map(<[u8]>::to_vec)
@@ -427,10 +432,12 @@ impl Restore {
             table.set_history(Some(History::restored(extra.last_change, horizons, changes)));
         }
         let state = State { bounds, table, sessions, applied, last_version, extra, records };
-        if state.digest() != digest && !BUGS_WITHOUT_DIGEST_CHECK.iter().any(|bug| planted(*bug)) {
-            return fail(format!("the digest is {:016x} and should be {digest:016x}", state.digest()));
+
+        let found = state.digest_with(state.table.digest().wrapping_add(self.dropped.digest));
+        if found != digest && !BUGS_WITHOUT_DIGEST_CHECK.iter().any(|bug| planted(*bug)) {
+            return fail(format!("the digest is {found:016x} and should be {digest:016x}"));
         }
-        Ok(state)
+        Ok(if self.is_check { placeholder_for(state) } else { state })
     }
 
     /// Length of the complete frame at the start of `bytes`, if there is one.
@@ -479,7 +486,9 @@ impl Restore {
                     header.sessions.restore(reader)?;
                 }
             }
-            (ROWS, Some(header)) => take_rows(reader, &header.bounds, &mut self.table)?,
+            (ROWS, Some(header)) => {
+                take_rows(reader, &header.bounds, self.dropped.last_key.as_deref(), &mut self.table)?
+            }
             (CHANGES, Some(header)) => {
                 while reader.left() > 0 {
                     let change = read_change(reader)?;
@@ -535,8 +544,29 @@ impl Header {
     }
 }
 
-fn take_rows(reader: &mut Reader<'_>, bounds: &Bounds, table: &mut Table) -> Result<(), DecodeError> {
-    let mut last = None;
+/// An empty state that is sealed for ever.
+fn placeholder_for(State { mut bounds, sessions, .. }: State) -> State {
+    bounds.set_sealed(Some(u64::MAX));
+    let sessions = Sessions::new(*sessions.limits(), 0);
+    State {
+        bounds,
+        table: Table::default(),
+        sessions,
+        applied: 0,
+        last_version: 0,
+        extra: None,
+        records: Records::default(),
+    }
+}
+
+/// `after` is the key before these rows, if the table does not have it.
+fn take_rows(
+    reader: &mut Reader<'_>,
+    bounds: &Bounds,
+    after: Option<&[u8]>,
+    table: &mut Table,
+) -> Result<(), DecodeError> {
+    let mut last = after;
     while reader.left() > 0 {
         let (key, row) = decode_row(reader)?;
         if last.or_else(|| table.last_key()) >= Some(key) {

@@ -31,10 +31,15 @@ pub(super) struct State {
 impl State {
     /// See [`Store::digest`](super::Store::digest).
     pub(super) fn digest(&self) -> u64 {
+        self.digest_with(self.table.digest())
+    }
+
+    /// The digest that the state would have if its rows had this one.
+    pub(super) fn digest_with(&self, of_rows: u64) -> u64 {
         // Snapshots of format 1 have no epoch. Their partitions have epoch 1, so this is 0 and does not change the
         // digest that is stored in them.
         let changes = self.bounds.epoch() - 1;
-        let common = mix(self.table.digest() ^ mix(self.last_version ^ mix(self.sessions.digest() ^ changes)));
+        let common = mix(of_rows ^ mix(self.last_version ^ mix(self.sessions.digest() ^ changes)));
         // Without extra state the digest is that of the first release.
         let digest = self.extra.as_ref().map_or(common, |extra| mix(common ^ extra.digest()));
         digest ^ self.records.digest()

@@ -180,6 +180,30 @@ fn a_check_finds_damage_and_leaves_a_store_that_refuses_reads() {
 }
 
 #[test]
+fn a_check_agrees_with_a_restore_about_damage_under_sound_checksums() {
+    let is_sound = |mut restore: Restore, frames: &[Vec<u8>]| {
+        let mut crc = crc32fast::Hasher::new();
+        let fed = frames.iter().try_for_each(|frame| {
+            crc.update(frame);
+            restore.feed(&[frame.as_slice(), &crc.clone().finalize().to_le_bytes()].concat())
+        });
+        fed.and_then(|()| restore.finish()).is_ok()
+    };
+    let frames = Vec::from_iter(frozen(&mut sample(), 1).iter().map(|frame| frame[..frame.len() - 4].to_vec()));
+    assert!(is_sound(Restore::checking(), &frames));
+
+    for at in 1..frames.len() {
+        let [mut changed, mut swapped, mut shorter] = [0; 3].map(|_| frames.clone());
+        *changed[at].last_mut().unwrap() ^= 1;
+        swapped.swap(at - 1, at);
+        shorter.remove(at);
+        for damaged in [changed, swapped, shorter] {
+            assert_eq!(is_sound(Restore::checking(), &damaged), is_sound(Restore::new(), &damaged), "frame {at}");
+        }
+    }
+}
+
+#[test]
 fn an_empty_store_has_a_snapshot() {
     let chunks = frozen(&mut Log::new(Layout::Hashed, Span::all()), 100);
     assert_eq!(chunks.len(), 2);

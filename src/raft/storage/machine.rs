@@ -583,6 +583,14 @@ mod tests {
         assert_eq!(cell.read(|machine, _| machine.0.load(Ordering::Relaxed)), 1);
     }
 
+    #[test]
+    fn after_a_failed_rebuild_readers_see_the_placeholder_at_no_position() {
+        let cell = MachineCell::new(Counting::default(), LogPosition { index: 3, term: 1 });
+        let unreadable = Box::new(|| Err(io::Error::other("bad sector")));
+        cell.rebuild(Box::new(Counting(7.into())), unreadable, LogPosition { index: 5, term: 1 }).unwrap_err();
+        assert_eq!(cell.read(|machine, at| (machine.0.load(Ordering::Relaxed), at.index)), (7, 0));
+    }
+
     /// Notes for each command whether it was long work. The command `long` is not short.
     struct Noting(Vec<bool>);
 
