@@ -394,6 +394,7 @@ impl BudgetSettings {
             process_bytes_max: machine_bytes,
             history_bytes_max: self.history_bytes_max.or(sixteenth).unwrap_or(unknown_machine.history_bytes_max),
             watch_window_ms: self.watch_window_ms,
+            ..Budgets::default()
         }
     }
 }

@@ -293,7 +293,11 @@ impl Node {
 
     /// What is full on this node.
     pub(super) fn full(&self) -> Option<Full> {
-        if self.admission.is_disk_full() { Some(Full::Disk) } else { self.admission.is_full().then_some(Full::Memory) }
+        if self.admission.is_disk_full() {
+            Some(Full::Disk)
+        } else {
+            self.admission.memory.stops_others().then_some(Full::Memory)
+        }
     }
 
     /// Sets the name and the release of this node, for the news.

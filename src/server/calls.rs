@@ -13,7 +13,7 @@ use super::{
     internode,
     port::{
         call_tasks::CallTasks,
-        flow::CountedBody,
+        counted_body::{CountedBody, ReservingBody},
         guests,
         http2_sizes::Http2Sizes,
         kv_methods::{self, Method},
@@ -141,7 +141,7 @@ async fn serve_connection(
         let client = Span::of_client(|name| request.headers().get(name)?.to_str().ok());
         let flow = Arc::clone(&origin.flow);
         let answered = client.run(answer(Arc::clone(&services), Arc::clone(&origin), request));
-        answered.map_ok(|response| response.map(|body| CountedBody { body, flow }))
+        answered.map_ok(|response| response.map(|body| CountedBody::new(body, flow)))
     });
     let served = http.serve_connection(TokioIo::new(connection), service);
     until_closed(&kv.0, &origin, served, http2::Connection::graceful_shutdown).await;
@@ -228,7 +228,8 @@ async fn answer(
         kv.pipeline(Arc::clone(waits), sender, &head.headers, Inbox::new(&kv.0, body, Arc::clone(&origin.flow)))
     } else {
         head.extensions.insert(sender);
-        Box::pin(routed(routes.clone(), Request::from_parts(head, Body::new(body)))).await
+        let body = Body::new(ReservingBody::new(body, Arc::clone(&origin.flow)));
+        Box::pin(routed(routes.clone(), Request::from_parts(head, body))).await
     };
     if let Some(id) = cluster {
         answer.headers_mut().insert(CLUSTER_HEADER, id);

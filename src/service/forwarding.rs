@@ -11,7 +11,9 @@
 
 use super::{
     collector::{self, Bundle, Collector, Joining},
+    convert::ROUTED_BYTES_MAX,
     executor::{self, Executor, alike, is_short_verify, short_range_rows},
+    reads::shorter::{shorten_page, small_batch_for},
 };
 use bytes::Bytes;
 use futures_util::{FutureExt as _, future::BoxFuture};
@@ -22,7 +24,6 @@ use meridian_base::{
     plant::{Bug, planted},
 };
 use meridian_client::{
-    query::PAGE_BYTES_MAX,
     router::{Awaited, Caller, Outgoing, Question, Reach, reminder::with_timer},
     routing::Routing,
 };
@@ -188,19 +189,34 @@ impl Forwarder {
 
         let answers = node.response_budget();
         let is_write = executor::is_write(request.op.as_ref());
-        if !answers.has_room() && matches!(request.op, Some(Op::BatchGet(_))) {
-            if let Some(small) = Box::pin(self.read_small_batch(to, &request, deadline)).await? {
-                return Ok(small);
+        let mut expected_bytes = shorten_page(&mut request, answers.page_bytes_max());
+        if !answers.has_room() {
+            match Box::pin(self.read_if_small(to, &request, deadline)).await? {
+                SmallRead::Answered(reply) => return Ok(*reply),
+                SmallRead::Unanswered => {}
+                SmallRead::TooLarge(bytes) => {
+                    answers.wait_for_room(deadline).await?;
+                    expected_bytes = bytes;
+                }
             }
-            answers.wait_for_room(deadline).await?;
         }
 
-        shorten_page(&mut request, answers.page_bytes_max());
+        // Otherwise many reads would count on the same free memory.
+        let mut reserved = answers.hold();
+        reserved.set(expected_bytes);
         let mut body = self.forward(to, &request, deadline).await?;
+        if body.len() as u64 <= 2 * expected_bytes {
+            return decode_reply(to, answers.count(body), is_write);
+        }
+        drop(reserved);
 
-        // Many scans can have counted on the same free memory.
-        if body.len() as u64 > 2 * answers.page_bytes_max() && shorten_page(&mut request, SMALL_RESPONSE_BYTES) {
+        // A watch reserves nothing, because it mostly waits.
+        if let Some(Op::Watch(watch)) = &mut request.op
+            && body.len() as u64 > 2 * answers.page_bytes_max()
+            && !(1..=SMALL_RESPONSE_BYTES).contains(&watch.page_bytes.into())
+        {
             drop(body);
+            watch.page_bytes = SMALL_RESPONSE_BYTES as u32;
             body = Box::pin(self.forward(to, &request, deadline)).await?;
         }
         decode_reply(to, count_answer(node, body, is_write)?, is_write)
@@ -218,44 +234,34 @@ impl Forwarder {
         answer.map_err(|error| unanswered(to, error, executor::is_write(request.op.as_ref())))
     }
 
-    /// Asks for the rows of a batch read, but for no more than a small answer. Small answers do not wait for room.
-    /// Returns `None` if the rows do not fit into one.
-    async fn read_small_batch(
-        &self,
-        to: NodeId,
-        request: &op::Request,
-        deadline: Instant,
-    ) -> Result<Option<op::Reply>, Error> {
-        let mut request = request.clone();
-        if let Some(Op::BatchGet(get)) = &mut request.op {
-            get.partial = true;
-            get.answer_bytes_max = match get.answer_bytes_max {
-                0 => SMALL_RESPONSE_BYTES,
-                asked => asked.min(SMALL_RESPONSE_BYTES),
-            };
-        }
-        let body = self.forward(to, &request, deadline).await?;
+    /// Asks for the rows of a get or a batch read, but for no more than a small answer. Small answers do not wait for room.
+    async fn read_if_small(&self, to: NodeId, request: &op::Request, deadline: Instant) -> Result<SmallRead, Error> {
+        let Some(batch) = request.op.as_ref().and_then(small_batch_for) else { return Ok(SmallRead::Unanswered) };
+        let body = self.forward(to, &op::Request { op: Some(Op::BatchGet(batch)), ..*request }, deadline).await?;
         if body.len() as u64 > 2 * SMALL_RESPONSE_BYTES {
-            return Ok(None);
+            return Ok(SmallRead::TooLarge(body.len() as u64));
         }
+
         let reply = decode_reply(to, self.hold(body), false)?;
-        let is_whole = !matches!(&reply.result, Some(Answer::BatchGet(rows)) if !rows.unanswered.is_empty());
-        Ok(is_whole.then_some(reply))
+        let missing: u64 = match &reply.result {
+            Some(Answer::BatchGet(rows)) => rows.unanswered.iter().map(|row| row.bytes).sum(),
+            _ => 0,
+        };
+        Ok(match request.op {
+            // Only the answer to a get tells whether its row is reserved.
+            Some(Op::Get(_)) if missing < 2 * SMALL_RESPONSE_BYTES => SmallRead::Unanswered,
+            _ if missing > 0 => SmallRead::TooLarge(missing.min(ROUTED_BYTES_MAX)),
+            _ => SmallRead::Answered(Box::new(reply)),
+        })
     }
 }
 
-/// Makes a scan or a watch ask for at most this many bytes. Returns whether that has changed the request.
-fn shorten_page(request: &mut op::Request, bytes_max: u64) -> bool {
-    let Some(Op::Scan(v1::ScanRequest { page_bytes, .. }) | Op::Watch(op::Watch { page_bytes, .. })) = &mut request.op
-    else {
-        return false;
-    };
-
-    let asked = if *page_bytes == 0 { PAGE_BYTES_MAX as u64 } else { u64::from(*page_bytes) };
-    if asked > bytes_max {
-        *page_bytes = bytes_max as u32;
-    }
-    asked > bytes_max
+enum SmallRead {
+    Answered(Box<op::Reply>),
+    /// The answer would have about this many bytes.
+    TooLarge(u64),
+    /// The request itself has to be sent, and need not wait.
+    Unanswered,
 }
 
 /// Whether an operation is for one row or a few, and waits for nothing that others of its kind do not wait for.

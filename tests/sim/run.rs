@@ -150,6 +150,7 @@ fn settings(plan: &Plan, keep_trace: bool) -> Settings {
         verify: VerifySettings { every_ms: features::damage::VERIFY_EVERY_MS, ..VerifySettings::default() },
         zones: features::leader_zones::zone_count(plan),
         servers: plan.servers,
+        budgets: room::budgets(plan),
         keep_trace,
     }
 }

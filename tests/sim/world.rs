@@ -81,6 +81,7 @@ pub(crate) struct Settings {
     pub(crate) zones: u64,
     /// Whether each node runs the real server, through which clients reach it.
     pub(crate) servers: bool,
+    pub(crate) budgets: Budgets,
     pub(crate) keep_trace: bool,
 }
 
@@ -102,6 +103,7 @@ impl Default for Settings {
             verify: VerifySettings::default(),
             zones: 0,
             servers: false,
+            budgets: Budgets::default(),
             keep_trace: false,
         }
     }
@@ -463,7 +465,7 @@ impl World {
                 save_map: machine.map_saver(),
                 start: meridian_node::Start { cores: cores(n), scanned_bytes: 0 },
                 scale: settings.scale,
-                budgets: Budgets::default(),
+                budgets: settings.budgets,
                 planner: settings.planner(),
                 disk: None,
                 verify: settings.verify,

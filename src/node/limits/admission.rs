@@ -71,6 +71,8 @@ pub struct Budgets {
     pub writes_max: u64,
     /// Most bytes of unanswered writes.
     pub bytes_max: u64,
+    /// Most bytes of large requests, and of unread answers, however much memory is free. Random plans lower it.
+    pub buffer_bytes_max: u64,
     /// Most bytes of rows and logs. The process may take a little more. `None`: no limit.
     pub memory_bytes_max: Option<u64>,
     /// The memory that the kernel allows the process. `None`: not known.
@@ -93,6 +95,7 @@ impl Default for Budgets {
         Self {
             writes_max: 65_536,
             bytes_max: 256 << 20,
+            buffer_bytes_max: u64::MAX,
             memory_bytes_max: None,
             process_bytes_max: None,
             history_bytes_max: 256 << 20,
@@ -210,7 +213,7 @@ impl Admission {
     /// No write is admitted yet.
     #[must_use]
     pub fn new(budgets: Budgets) -> Arc<Self> {
-        let requests = RequestBudget::new(FreeMemory::UNLIMITED.for_requests());
+        let requests = RequestBudget::new(FreeMemory::UNLIMITED.for_requests(budgets.bytes_max));
         let responses = ResponseBudget::new(budgets.bytes_max);
         let memory = MemoryGuard::new(budgets.of_memory());
         let (used, disk, is_disk_full, has_lost_files) = Default::default();
@@ -230,8 +233,9 @@ impl Admission {
         drop(unanswered);
 
         let free = self.memory.free_memory();
-        self.requests.resize(free.for_requests());
-        self.responses.resize(free.for_answers(self.budgets.bytes_max));
+        let Budgets { bytes_max, buffer_bytes_max, .. } = self.budgets;
+        self.requests.resize(free.for_requests(bytes_max).min(buffer_bytes_max));
+        self.responses.resize(free.for_answers(bytes_max).min(buffer_bytes_max));
 
         for (budget, used, limit) in self.used() {
             metrics::gauge!(telemetry::ADMISSION_USED, "budget" => budget).set(used as f64);

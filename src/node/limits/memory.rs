@@ -175,9 +175,10 @@ impl MemoryGuard {
         }
     }
 
-    /// Takes whether this node or a partner catches up, for the next reading.
-    pub(crate) fn note_transfers(&self, is_any: bool) {
+    /// Takes whether any node catches up, and whether this one does, for the next reading.
+    pub(crate) fn note_transfers(&self, is_any: bool, is_catching_up: bool) {
         let mut state = self.0.lock();
+        state.reading.is_catching_up = is_catching_up;
         state.transfers_at = is_any.then(Instant::now).or(state.transfers_at);
         state.reading.has_transfers = state.transfers_at.is_some_and(|at| at.elapsed() < RETURNED_AFTER);
     }
@@ -207,6 +208,21 @@ impl MemoryGuard {
     /// Whether the node accepts only reads and deletes.
     pub(crate) fn is_full(&self) -> bool {
         self.free_bytes(0) == Some(0)
+    }
+
+    /// Whether other leaders must stop their writes. A node that catches up may exceed its limit by an eighth, because it can have
+    /// rows that the others have deleted.
+    pub(crate) fn stops_others(&self) -> bool {
+        let state = self.0.lock();
+        let Some(limit) = state.limits.memory_bytes_max else { return false };
+
+        let excess = if state.reading.is_catching_up { limit / 8 } else { 0 };
+        state.verdict.is_at_ceiling || state.reading.counted() >= limit.saturating_add(excess)
+    }
+
+    /// Whether clients or transfers take memory that will return.
+    pub(crate) fn is_peak(&self) -> bool {
+        self.0.lock().verdict.is_peak
     }
 
     /// Whether rows and sessions leave less than a sixteenth of the limit.
@@ -363,6 +379,17 @@ mod tests {
             guard.measure(guard.uses(), 100 * MIB, 0, 0);
             assert_eq!((guard.history_bytes_max(), guard.is_full_at_rest()), (40 * MIB, false));
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_full_member_that_catches_up_stops_no_writes_until_it_is_far_above_its_limit() {
+        let (guard, _) = guard();
+        let stops = [(true, 260), (true, 288), (false, 260)].map(|(is_catching_up, stored_mib)| {
+            guard.note_transfers(true, is_catching_up);
+            guard.measure(MemoryUse::default(), stored_mib * MIB, 0, 0);
+            guard.stops_others()
+        });
+        assert_eq!(stops, [false, true, true]);
     }
 
     #[tokio::test(start_paused = true)]

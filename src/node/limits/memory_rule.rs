@@ -17,6 +17,7 @@
 //! The buffers of clients may use the reserve above a ceiling, as [`super::memory_table`] says. So they make no node full. A *peak*
 //! of clients or transfers also takes memory that no budget counts: connections, and blocks that the allocator keeps. A node that
 //! reaches a ceiling during one goes on with small writes, and one large one at a time, until rows have taken half of the gap.
+//! While the node catches up, its rows may grow further. Both exceptions end at the last eighth of the reserve.
 
 use super::memory_table::FreeMemory;
 use std::time::Duration;
@@ -34,6 +35,10 @@ const HEADROOM_MIN: u64 = 4 * MIB;
 const GAP_PART: u64 = 32;
 /// Buffers that take this part of the reserve are a peak.
 const PEAK_PART: u64 = 16;
+/// No write is accepted in this last part of the reserve.
+const LAST_RESERVE_PART: u64 = 8;
+/// Buffers can always count on this part of the reserve, so that reads go on.
+const SURE_RESERVE_PART: u64 = 4;
 /// What writes under way may take during a peak above the ceiling.
 const PEAK_HEADROOM: u64 = MIB;
 /// Fewer deleted bytes make no room. Otherwise each session that ends would interrupt a shortage.
@@ -66,6 +71,8 @@ pub(super) struct Reading {
     pub(super) buffers: u64,
     /// Whether this node or a partner catches up, or has just done so.
     pub(super) has_transfers: bool,
+    /// Whether some of this node's replicas are members of their groups, and still lack rows.
+    pub(super) is_catching_up: bool,
     /// Bytes of files on tmpfs. The kernel counts them for its limit.
     pub(super) files: u64,
 }
@@ -175,7 +182,8 @@ impl Rule {
 
         let lasting = resident.saturating_sub(reading.buffers);
         let spare = (ceiling.full - ceiling.full / GAP_PART).saturating_sub(lasting).max(below_ceiling);
-        let free = FreeMemory { spare, reserve };
+        let unused_reserve = ceiling.top.saturating_sub(lasting).clamp(reserve / SURE_RESERVE_PART, reserve);
+        let free = FreeMemory { spare, reserve: unused_reserve };
         let is_peak = reading.has_transfers || reading.buffers >= reserve / PEAK_PART;
         let open = Verdict { free, is_peak, ..Verdict::default() };
 
@@ -187,7 +195,8 @@ impl Rule {
 
         let is_at_ceiling = self.short_since.is_some_and(|since| now.saturating_sub(since) >= GRACE);
         let has_grown = self.stored_first.is_some_and(|first| reading.stored > first + ceiling.full / GAP_PART / 2);
-        if is_peak && !has_grown && !is_at_ceiling {
+        let is_passing = reading.is_catching_up || is_peak && !has_grown && !is_at_ceiling;
+        if is_passing && resident < ceiling.top - reserve / LAST_RESERVE_PART {
             self.short_since = None;
             return Verdict { below_ceiling: PEAK_HEADROOM, headroom: PEAK_HEADROOM, ..open };
         }
@@ -316,13 +325,13 @@ mod tests {
 
             for quiet in readings.filter(|quiet| state(judge(*quiet)) == Open) {
                 let free = judge(quiet).free;
-                let buffers = free.for_requests() + free.for_answers(u64::MAX);
+                let buffers = free.for_requests(0) + free.for_answers(u64::MAX);
                 let resident = quiet.resident.unwrap() + buffers;
                 let busy = judge(Reading { resident: Some(resident), buffers, ..quiet });
 
                 assert_eq!((state(busy), busy.free), (Open, free), "{quiet:?}");
                 assert!(resident + busy.headroom + free.reserve / 2 <= allowed_mib * MIB, "{quiet:?}");
-                assert!(free.for_requests() >= 4 * MIB && free.for_answers(u64::MAX) >= 8 * MIB);
+                assert!(free.for_requests(0) >= 4 * MIB && free.for_answers(u64::MAX) >= 8 * MIB);
             }
         }
     }
@@ -339,6 +348,17 @@ mod tests {
             });
             assert_eq!(states, [Open, Open, Short, Full]);
         }
+    }
+
+    #[test]
+    fn a_node_that_catches_up_takes_writes_until_its_reserve_is_nearly_used() {
+        let mut rule = Rule::default();
+        let verdicts = [(140, 216), (170, 240), (170, 252)].map(|(stored_mib, resident_mib)| {
+            let reading = Reading { has_transfers: true, is_catching_up: true, ..reading(stored_mib, resident_mib) };
+            rule.judge(&bounds(204, 256, true), &reading, Duration::ZERO)
+        });
+        assert_eq!(verdicts.map(state), [Open, Open, Short]);
+        assert_eq!(verdicts.map(|verdict| verdict.free.reserve / MIB), [40, 16, 10]);
     }
 
     #[test]

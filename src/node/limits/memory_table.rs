@@ -7,14 +7,15 @@
 //!
 //! | use | of the reserve | of the spare memory | kept by |
 //! |---|--:|--:|---|
-//! | requests that are being received | 1/8 | 1/4 | [`super::request_budget`] |
-//! | unread answers, pages that were read ahead, changes for watches | 1/4 | 1/4 | [`super::response_budget`] |
-//! | writes under way, and snapshots that are decoded beside old rows | | the rest | [`super::memory`], Raft's intake |
+//! | large requests, from their first byte to their answer | 1/8 | 1/2 | [`super::request_budget`] |
+//! | unread answers, pages that were read ahead, changes for watches | 1/4 | 1/8 | [`super::response_budget`] |
+//! | copies of writes, and snapshots that are sent or decoded beside old rows | | the rest | [`super::memory`], Raft |
 //! | Raft, small requests, deletions, connections, the kernel | the rest | | |
 //!
-//! So a full node still serves reads, and buffers shrink as rows grow.
+//! So a full node still serves reads, and buffers shrink as rows grow. The shares are small, because the allocator keeps about as
+//! many freed bytes again while buffers come and go.
 
-/// More memory for half-received requests makes no node faster.
+/// More memory for requests makes no node faster.
 const REQUEST_BYTES_MAX: u64 = 1 << 30;
 
 /// The memory that lasting uses leave.
@@ -30,12 +31,13 @@ impl FreeMemory {
     /// For a node that cannot measure its process, or has no limit.
     pub(super) const UNLIMITED: Self = Self { spare: u64::MAX, reserve: 0 };
 
-    pub(super) fn for_requests(self) -> u64 {
-        (self.reserve / 8 + self.spare / 4).min(REQUEST_BYTES_MAX)
+    /// `setting` is `admission.bytes_max`, which writes must be able to reach.
+    pub(super) fn for_requests(self, setting: u64) -> u64 {
+        (self.reserve / 8 + self.spare / 2).min(REQUEST_BYTES_MAX.max(setting.saturating_mul(4)))
     }
 
     /// `setting` is `admission.bytes_max`.
     pub(super) fn for_answers(self, setting: u64) -> u64 {
-        (self.reserve / 4 + self.spare / 4).min(setting)
+        (self.reserve / 4 + self.spare / 8).min(setting)
     }
 }

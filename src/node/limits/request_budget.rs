@@ -1,11 +1,12 @@
-//! Limits the memory of requests that have not arrived completely.
+//! Limits the memory of large requests, from their first byte until they are answered.
 //!
 //! A large message reserves all its bytes as soon as its length is known. If they do not fit, the node stops reading its
 //! connection, and TCP makes the client wait. Connections go on in the order in which they began to wait.
 //!
 //! Invariants:
-//! * a connection that holds memory never waits. So half-received requests cannot block each other. A further message of such
-//!   a connection is refused if it does not fit;
+//! * a connection with a granted, half-received message never waits. So half-received requests cannot block each other. A further
+//!   message of such a connection is refused if it does not fit;
+//! * a complete request needs no further bytes of its connection to end, at the latest by its deadline;
 //! * one message is always admitted, however large it is.
 
 use super::refusal::refusal;
@@ -24,8 +25,10 @@ use tokio::sync::Notify;
 
 /// A client whose message was refused should try again after this time.
 const RETRY_MS: u32 = 250;
+/// Further messages of other connections may overtake the first waiting one for this many heartbeats.
+const OVERTAKEN_BEATS_MAX: u32 = 4;
 
-/// The bytes that the half-received requests of a node have reserved.
+/// The bytes that the large requests of a node have reserved.
 #[derive(Debug)]
 pub struct RequestBudget {
     ledger: Mutex<RequestLedger>,
@@ -39,6 +42,8 @@ struct RequestLedger {
     granted: u64,
     /// Each connection is here once at most.
     waiting: VecDeque<Arc<RequestAccount>>,
+    /// Heartbeats since the waiting connections last moved up.
+    stuck_beats: u32,
 }
 
 /// The half-received requests of one connection. It changes only under the lock of the ledger.
@@ -51,17 +56,24 @@ pub struct RequestAccount {
     reader: AtomicWaker,
 }
 
-/// The bytes of one message, until this is dropped.
+/// The bytes of one half-received message, until this is dropped.
 #[derive(Debug)]
 pub struct ReservedRequest {
     account: Arc<RequestAccount>,
     bytes: u64,
 }
 
+/// The bytes of a complete message, until this is dropped.
+#[derive(Debug)]
+pub struct ReceivedRequest {
+    budget: Arc<RequestBudget>,
+    bytes: u64,
+}
+
 impl RequestLedger {
-    /// The last quarter is for further messages of connections that cannot wait.
+    /// The other two thirds are for further messages of connections that cannot wait.
     const fn admitted_max(&self) -> u64 {
-        self.bytes_max / 4 * 3
+        self.bytes_max / 3
     }
 
     const fn admits(&self, bytes: u64) -> bool {
@@ -71,9 +83,15 @@ impl RequestLedger {
     /// Whether a connection with a half-received message may begin another one.
     fn admits_further(&self, account: &RequestAccount, bytes: u64) -> bool {
         if account.is_waiting() {
-            account.bytes() + bytes <= self.admitted_max()
+            account.bytes() + bytes <= self.bytes_max
         } else {
-            self.waiting.is_empty() && self.granted + bytes <= self.bytes_max
+            self.stuck_beats < OVERTAKEN_BEATS_MAX && self.granted + bytes <= self.bytes_max
+        }
+    }
+
+    fn make_wait(&mut self, account: &Arc<RequestAccount>) {
+        if !account.is_waiting.swap(true, Ordering::AcqRel) {
+            self.waiting.push_back(Arc::clone(account));
         }
     }
 
@@ -81,6 +99,7 @@ impl RequestLedger {
         while self.waiting.front().is_some_and(|first| self.admits(first.bytes())) {
             let first = self.waiting.pop_front().expect("it was just seen");
             self.granted += first.bytes();
+            self.stuck_beats = 0;
             first.end_wait();
         }
     }
@@ -90,7 +109,7 @@ impl RequestBudget {
     /// A budget of `bytes_max` bytes.
     #[must_use]
     pub fn new(bytes_max: u64) -> Arc<Self> {
-        let ledger = RequestLedger { bytes_max, granted: 0, waiting: VecDeque::new() };
+        let ledger = RequestLedger { bytes_max, granted: 0, waiting: VecDeque::new(), stuck_beats: 0 };
         Arc::new(Self { ledger: Mutex::new(ledger), exhausted: Notify::new() })
     }
 
@@ -98,7 +117,10 @@ impl RequestBudget {
         let mut ledger = self.ledger.lock();
         ledger.bytes_max = bytes_max;
         ledger.wake_admitted();
-        if !ledger.waiting.is_empty() {
+        if ledger.waiting.is_empty() {
+            ledger.stuck_beats = 0;
+        } else {
+            ledger.stuck_beats = ledger.stuck_beats.saturating_add(1);
             self.exhausted.notify_waiters();
         }
     }
@@ -147,12 +169,22 @@ impl RequestAccount {
 
         self.bytes.store(held + bytes, Ordering::Relaxed);
         if held == 0 && !(ledger.waiting.is_empty() && ledger.admits(bytes)) {
-            self.is_waiting.store(true, Ordering::Release);
-            ledger.waiting.push_back(Arc::clone(self));
+            ledger.make_wait(self);
         } else if !self.is_waiting() {
             ledger.granted += bytes;
         }
         Ok(ReservedRequest { account: Arc::clone(self), bytes })
+    }
+
+    /// Counts a message that has arrived in one piece. If it exceeds the budget, the connection waits before its next one.
+    #[must_use]
+    pub fn receive(self: &Arc<Self>, bytes: u64) -> ReceivedRequest {
+        let mut ledger = self.budget.ledger.lock();
+        if self.bytes() == 0 && !(ledger.waiting.is_empty() && ledger.admits(bytes)) {
+            ledger.make_wait(self);
+        }
+        ledger.granted += bytes;
+        ReceivedRequest { budget: Arc::clone(&self.budget), bytes }
     }
 
     /// The budget of the node.
@@ -197,10 +229,37 @@ impl ReservedRequest {
     pub fn is_granted(&self) -> bool {
         !self.account.is_waiting()
     }
+
+    /// Notes that the message is complete. That can happen while its connection waits, because HTTP/2 has read ahead.
+    #[must_use]
+    pub fn complete(mut self) -> ReceivedRequest {
+        let bytes = std::mem::take(&mut self.bytes);
+        let budget = Arc::clone(&self.account.budget);
+
+        let mut ledger = budget.ledger.lock();
+        self.account.bytes.fetch_sub(bytes, Ordering::Relaxed);
+        if self.account.is_waiting() {
+            ledger.granted += bytes;
+        }
+        drop(ledger);
+        ReceivedRequest { budget, bytes }
+    }
+}
+
+impl Drop for ReceivedRequest {
+    fn drop(&mut self) {
+        let mut ledger = self.budget.ledger.lock();
+        ledger.granted -= self.bytes;
+        ledger.wake_admitted();
+    }
 }
 
 impl Drop for ReservedRequest {
     fn drop(&mut self) {
+        if self.bytes == 0 {
+            return;
+        }
+
         let account = &self.account;
         let mut ledger = account.budget.ledger.lock();
         account.bytes.fetch_sub(self.bytes, Ordering::Relaxed);
@@ -227,7 +286,7 @@ mod tests {
 
         drop((cancelled, first));
         assert!(huge.is_granted() && !small.is_granted());
-        budget.resize(1_000);
+        budget.resize(2_000);
         assert!(small.is_granted());
 
         drop((huge, small));
@@ -235,7 +294,23 @@ mod tests {
     }
 
     #[test]
-    fn a_connection_that_holds_memory_never_waits_and_overtakes_no_other() {
+    fn complete_messages_count_until_they_are_answered_however_they_have_arrived() {
+        let budget = RequestBudget::new(150);
+        let accounts = [0; 3].map(|_| budget.account());
+        let granted = accounts[0].reserve(40).unwrap().complete();
+        let in_one_piece = accounts[1].receive(20);
+        let read_ahead = accounts[2].reserve(20).unwrap().complete();
+        assert_eq!(budget.used().0, 80);
+        assert_eq!(accounts.each_ref().map(|account| account.is_waiting()), [false, true, true]);
+
+        drop(granted);
+        assert!(!budget.is_exhausted());
+        drop((in_one_piece, read_ahead));
+        assert_eq!(budget.used().0, 0);
+    }
+
+    #[test]
+    fn a_connection_that_holds_memory_never_waits_and_overtakes_others_only_briefly() {
         let budget = RequestBudget::new(100);
         let holder = budget.account();
         let held = [70, 20].map(|bytes| holder.reserve(bytes).unwrap());
@@ -243,7 +318,11 @@ mod tests {
 
         let other = budget.account();
         let _waiting = [40, 30].map(|bytes| other.reserve(bytes).unwrap());
-        assert!(holder.reserve(1).is_err() && other.reserve(10).is_err());
+        for _ in 0..OVERTAKEN_BEATS_MAX {
+            assert!(holder.reserve(1).is_ok());
+            budget.resize(100);
+        }
+        assert!(holder.reserve(1).is_err() && other.reserve(31).is_err());
         assert!(!holder.is_waiting() && other.is_waiting());
 
         drop(held);

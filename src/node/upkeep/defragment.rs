@@ -41,6 +41,8 @@ pub(super) struct Sample {
     pub(super) loose: Option<u64>,
     /// Whether the node refuses writes because of its resident bytes.
     pub(super) is_short: bool,
+    /// Whether clients or transfers explain the loose bytes. The copies of a pass would only add to them.
+    pub(super) is_peak: bool,
 }
 
 /// Decides when a pass is due.
@@ -70,7 +72,7 @@ impl Rule {
         self.floor = Some(floor);
         // The store frees its dead bytes by itself, unless there is no room to wait for that.
         let gain = loose - floor + if sample.is_short { sample.dead } else { 0 };
-        if gain < gain_min {
+        if gain < gain_min || sample.is_peak && !sample.is_short {
             self.worthwhile_since = None;
             return false;
         }
@@ -147,7 +149,7 @@ mod tests {
     }
 
     fn sample(rows_mib: u64, loose_mib: Option<u64>) -> Sample {
-        Sample { rows: rows_mib * MIB, dead: 0, loose: loose_mib.map(|mib| mib * MIB), is_short: false }
+        Sample { rows: rows_mib * MIB, dead: 0, loose: loose_mib.map(|mib| mib * MIB), is_short: false, is_peak: false }
     }
 
     #[test]
@@ -177,6 +179,7 @@ mod tests {
         let mut node = Watched::loaded(Some(30));
         let deleted = Sample { dead: 20 * MIB, ..sample(800, Some(30)) };
         assert!(!node.begins_pass(deleted));
+        assert!(!node.begins_pass(Sample { is_peak: true, ..sample(800, Some(300)) }));
         assert!(node.begins_pass(Sample { is_short: true, ..deleted }));
         assert!(!node.begins_pass(Sample { is_short: true, ..sample(780, Some(30)) }));
     }

@@ -11,8 +11,7 @@ use crate::Node;
 use meridian_base::key::KeyspaceId;
 use meridian_env as env;
 use meridian_placement::{Command, Map, diagnosis::Kind, limits};
-use parking_lot::Mutex;
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::time::Instant;
 
 /// Pause after a node has asked for a purge: it should see the effect before it asks for the next.
@@ -33,7 +32,14 @@ pub(crate) struct Purger {
     asked_at: Option<Instant>,
     full_since: Option<Instant>,
     /// When this node last purged a keyspace early.
-    purged_at: Arc<Mutex<Option<Instant>>>,
+    purged_at: Option<Instant>,
+    /// The purges that the map does not show yet. One can be committed after its call has timed out.
+    asked: BTreeMap<KeyspaceId, AskedPurge>,
+}
+
+struct AskedPurge {
+    name: String,
+    needs_room: bool,
 }
 
 impl Purger {
@@ -42,9 +48,7 @@ impl Purger {
         let now = Instant::now();
         let is_full = node.admission.is_disk_full() || node.admission.memory.is_full_at_rest();
         self.full_since = is_full.then(|| self.full_since.unwrap_or(now));
-        if self.purged_at.lock().take_if(|at| now - *at >= TOLD_FOR).is_some() {
-            node.set_host_fault(Kind::DroppedPurged, None);
-        }
+        self.report(node, map);
 
         let dropped = map.policies().dropped();
         if dropped.is_empty() || self.asked_at.is_some_and(|at| now - at < PAUSE) {
@@ -66,8 +70,16 @@ impl Purger {
 
         self.asked_at = Some(now);
         self.full_since = None;
-        let named = dropped.into_iter().filter(|(id, _)| purged.contains(id)).map(|(id, of)| (id, of.name.clone()));
-        self.purge(Arc::clone(node), named.collect(), early);
+        for (id, keyspace) in dropped.into_iter().filter(|(id, _)| purged.contains(id)) {
+            self.asked.insert(id, AskedPurge { name: keyspace.name.clone(), needs_room: early == Some(id) });
+        }
+
+        let node = Arc::clone(node);
+        env::spawn(async move {
+            for id in purged {
+                let _seen_in_map = node.driver().execute(&Command::PurgeKeyspace(id), now + PAUSE).await;
+            }
+        });
     }
 
     /// The limit of the memory or the disk, if the node has a lasting need for more.
@@ -80,27 +92,28 @@ impl Purger {
         (stays_full || admission.memory.is_almost_full()).then(|| admission.memory.uses().limit)
     }
 
-    fn purge(&self, node: Arc<Node>, keyspaces: Vec<(KeyspaceId, String)>, early: Option<KeyspaceId>) {
-        let deadline = Instant::now() + PAUSE;
-        let purged_at = Arc::clone(&self.purged_at);
-        env::spawn(async move {
-            for (id, name) in keyspaces {
-                if node.driver().execute(&Command::PurgeKeyspace(id), deadline).await.is_err() {
-                    continue;
-                }
+    /// Tells the log and the doctor of the purges that have taken effect.
+    fn report(&mut self, node: &Node, map: &Map) {
+        if self.purged_at.take_if(|at| at.elapsed() >= TOLD_FOR).is_some() {
+            node.set_host_fault(Kind::DroppedPurged, None);
+        }
 
-                let needs_room = early == Some(id);
-                tracing::info!(keyspace = name, needs_room, "the rows of a dropped keyspace are deleted");
-                if needs_room {
-                    *purged_at.lock() = Some(Instant::now());
-                    // Any user may see findings, but not the names of all keyspaces.
-                    node.set_host_fault(
-                        Kind::DroppedPurged,
-                        Some("its memory or disk was full; its log names the keyspace"),
-                    );
-                }
+        for (id, asked) in std::mem::take(&mut self.asked) {
+            if map.keyspaces().contains_key(&id) {
+                let is_dropped = map.policies().dropped().iter().any(|(dropped, _)| *dropped == id);
+                self.asked.extend(is_dropped.then_some((id, asked)));
+                continue;
             }
-        });
+
+            let AskedPurge { name, needs_room } = asked;
+            tracing::info!(keyspace = name, needs_room, "the rows of a dropped keyspace are deleted");
+            if needs_room {
+                self.purged_at = Some(Instant::now());
+                // Any user may see findings, but not the names of all keyspaces.
+                let cause = "its memory or disk was full; its log names the keyspace";
+                node.set_host_fault(Kind::DroppedPurged, Some(cause));
+            }
+        }
     }
 }
 

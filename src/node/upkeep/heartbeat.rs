@@ -70,7 +70,7 @@ pub(crate) async fn run(node: Weak<Node>) {
         let map = this.routing.map();
         partners.follow(&this, &map);
         let examined = census.take(&this, map.version());
-        this.admission.memory.note_transfers(has_transfers(&this, &partners.nodes));
+        this.admission.memory.note_transfers(has_transfers(&this, &partners.nodes), loading.is_catching_up(&this));
         memory.look(&this, &census, &examined);
         retention::release_unused(&examined);
         retention::follow_settings(&map, &examined);

@@ -7,8 +7,14 @@ use super::{
 };
 use crate::{MemoryUse, Meter, Node, Partition, ROW_BYTES};
 use meridian_base::key::NodeId;
+use meridian_placement::diagnosis::Kind;
 use meridian_telemetry as telemetry;
 use std::{collections::BTreeSet, sync::Arc};
+
+/// The doctor tells of waiting clients after this many heartbeats (3 s).
+const WAITING_BEATS_TOLD: u32 = 12;
+/// It goes on for at most this many heartbeats (10 s) after their wait.
+const WAITING_BEATS_MAX: u32 = 40;
 
 impl Node {
     /// Lets the resident bytes of the process count for the memory limit, besides the bytes of rows and logs.
@@ -36,6 +42,8 @@ impl Node {
 #[derive(Default)]
 pub(super) struct Watch {
     was_full: bool,
+    /// Rises with each heartbeat at which clients wait for memory, and falls with each other one.
+    waiting_beats: u32,
     defragmenter: Defragmenter,
 }
 
@@ -56,7 +64,9 @@ impl Watch {
         let uses = guard.uses();
         let dead = census.all().iter().map(|figures| figures.gauges.dead_bytes).sum();
         let loose = guard.own_resident_bytes().map(|_| uses.other);
-        self.defragmenter.look(node, Sample { rows: uses.rows, dead, loose, is_short: guard.is_short() });
+        let is_short = guard.is_short();
+        self.defragmenter.look(node, Sample { rows: uses.rows, dead, loose, is_short, is_peak: guard.is_peak() });
+        self.report_waiting_clients(node);
         node.conditions.update(|own| {
             own.memory = Some(uses);
             own.write_allowance = allowance;
@@ -78,6 +88,23 @@ impl Watch {
             ),
             (true, false) => tracing::info!("the memory has room again"),
             _ => {}
+        }
+    }
+
+    fn report_waiting_clients(&mut self, node: &Node) {
+        let of_requests = node.request_budget().is_exhausted().then_some("large requests arrive faster than they fit");
+        let of_answers = (!node.response_budget().has_room()).then_some("unread answers have used up their budget");
+
+        if let Some(cause) = of_answers.or(of_requests) {
+            self.waiting_beats = WAITING_BEATS_MAX.min(self.waiting_beats + 1);
+            if self.waiting_beats == WAITING_BEATS_TOLD {
+                node.set_host_fault(Kind::ClientsWait, Some(cause));
+            }
+        } else if self.waiting_beats > 0 {
+            self.waiting_beats -= 1;
+            if self.waiting_beats == 0 {
+                node.set_host_fault(Kind::ClientsWait, None);
+            }
         }
     }
 }

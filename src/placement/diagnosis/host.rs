@@ -28,6 +28,7 @@ impl Kind {
             Self::UncleanStarts => "repeated unclean starts",
             Self::MemoryLimit => "less memory than the settings assume",
             Self::MemoryShared => "other users of its memory",
+            Self::ClientsWait => "clients that wait for memory",
             Self::DroppedPurged => "a recent early deletion of a dropped keyspace",
             Self::CheckFailed => "a check that cannot be made",
             _ => return None,
@@ -113,6 +114,10 @@ const fn advice(fault: Kind) -> (&'static str, &'static str) {
         Kind::MemoryShared => (
             "Give each node a container of its own, and keep its data on a disk",
             "The kernel may kill the node before it refuses writes",
+        ),
+        Kind::ClientsWait => (
+            "Let clients send or ask for less at once, or give the node more memory",
+            "Small requests of other clients go on; the node's log names the clients that it has disconnected",
         ),
         Kind::DroppedPurged => (
             "Delete rows, give the nodes more memory or disk space, or add nodes",

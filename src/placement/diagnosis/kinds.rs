@@ -220,6 +220,8 @@ kinds! {
     MemoryLimit = "memory_limit", "capacity.md#capacity", Warning => alert("MeridianMemoryLimit", "5m");
     /// Other processes fill the control group of a node, or its files on tmpfs take much of its memory.
     MemoryShared = "memory_shared", "capacity.md#what-the-kernel-counts", Warning => None;
+    /// Large requests or answers have waited for memory for several seconds.
+    ClientsWait = "clients_wait", "capacity.md#requests-and-answers", Warning => None;
     /// Within the last hour, a node deleted a dropped keyspace before its time was over.
     DroppedPurged = "dropped_purged", "capacity.md#what-a-node-deletes-by-itself", Warning => None;
     /// A check cannot be made. Let the node read `/proc` and its control group, or reissue a CA of X.509 version 1 as version 3.

@@ -136,7 +136,10 @@ impl PeerClient {
         loop {
             // The first piece after a failure finds out whether the receiver still takes pieces.
             let is_trial = failures.0.is_some();
-            while sent < handle.len && in_flight.len() < if is_trial { 1 } else { PIECES_IN_FLIGHT_MAX } {
+            while sent < handle.len
+                && in_flight.len() < if is_trial { 1 } else { PIECES_IN_FLIGHT_MAX }
+                && let Some(memory) = self.network.rate_limit.reserve(PIECE_BYTES as u64, in_flight.is_empty())
+            {
                 let read = self.network.snapshots.read(handle, sent, PIECE_BYTES).await;
                 let content = read.map_err(|error| Unreachable::new(&error))?;
                 if content.is_empty() {
@@ -146,10 +149,10 @@ impl PeerClient {
                 self.network.rate_limit.take(piece.content.len(), self.link.bytes_per_s(LaneId::Bulk)).await;
                 self.link.room(LaneId::Bulk, piece.content.len()).await;
                 sent = piece.end();
-                in_flight.push_back((sent, self.send_piece(&piece)));
+                in_flight.push_back((sent, self.send_piece(&piece), memory));
                 self.keep_log_behind(empty);
             }
-            let Some((end, answer)) = in_flight.pop_front() else { return Ok(()) };
+            let Some((end, answer, _memory)) = in_flight.pop_front() else { return Ok(()) };
             match answer.await {
                 Ok(answer) if is_trial || !has_status(&answer, Status::Gap) => {
                     self.read_answer(answer).await?;

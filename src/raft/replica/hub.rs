@@ -223,10 +223,11 @@ impl RaftHub {
         }
     }
 
-    /// Says how much memory the node has left for the snapshots that it receives; `u64::MAX` if it has no limit.
+    /// Says how much memory the node has left for the snapshots that it sends and receives; `u64::MAX` if it has no limit.
     /// [`Incoming::held_bytes`] count as used. Until the first call, the node receives one snapshot at a time.
     pub fn set_free_memory(&self, bytes: u64) {
         self.intake.set_free_memory(bytes.min(self.config.free_memory_max));
+        self.snapshot_rate.set_free_memory(bytes);
     }
 
     /// The snapshots that this node receives or waits for.

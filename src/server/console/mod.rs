@@ -44,7 +44,7 @@ use super::{
     access::{Proof, Sender},
 };
 use axum::{
-    body::{Body, Bytes},
+    body::Body,
     extract::Request,
     http::{HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode, header},
 };
@@ -61,6 +61,9 @@ use tokio::sync::Semaphore;
 const ROOT: &str = "/console";
 /// Largest body of a request. A key has at most 64 KiB, and is sent in hexadecimal.
 const BODY_BYTES_MAX: usize = 256 << 10;
+/// Most bodies above [`SHORT_BODY_BYTES`] that are received at the same time.
+const LONG_BODIES_MAX: usize = 8;
+const SHORT_BODY_BYTES: usize = 16 << 10;
 /// Most pages that are open at the same time.
 const STREAMS_MAX: usize = 256;
 
@@ -84,6 +87,7 @@ pub(crate) struct Console {
     sessions: Sessions,
     reports: Arc<Reports>,
     streams: Arc<Semaphore>,
+    long_bodies: Semaphore,
 }
 
 /// Why a request is refused.
@@ -119,7 +123,13 @@ impl Console {
     pub(crate) fn new(process: Arc<Process>, http: std::net::SocketAddr) -> Arc<Self> {
         let reports = Reports::start(Arc::clone(&process), http);
         let streams = Arc::new(Semaphore::new(STREAMS_MAX));
-        Arc::new(Self { process, sessions: Sessions::default(), reports, streams })
+        Arc::new(Self {
+            process,
+            sessions: Sessions::default(),
+            reports,
+            streams,
+            long_bodies: Semaphore::new(LONG_BODIES_MAX),
+        })
     }
 
     /// Answers a request to the HTTP port that is neither for metrics nor for health.
@@ -162,7 +172,7 @@ impl Console {
         let proof = |headers: &HeaderMap| self.proof(&site, headers);
         match (&head.method, path) {
             (&Method::GET, "/session") => Ok(self.who(reach, &proof(&head.headers))),
-            (&Method::POST, "/session") => self.log_in(reach, &site, &read(body).await?),
+            (&Method::POST, "/session") => self.log_in(reach, &site, &read(body, &self.long_bodies).await?),
             (&Method::POST, "/session/end") => Ok(self.log_out(&site, &head.headers)),
             (&Method::GET, "/events") => {
                 let proof = proof(&head.headers);
@@ -176,7 +186,7 @@ impl Console {
             }
             (&Method::POST, path) if path.starts_with("/call/") => {
                 let sender = self.sender(reach, &proof(&head.headers))?;
-                let arguments = serde_json::from_slice(&read(body).await?);
+                let arguments = serde_json::from_slice(&read(body, &self.long_bodies).await?);
                 let arguments = arguments.map_err(|error| {
                     Refusal::new(StatusCode::BAD_REQUEST, format!("the body of a call is JSON: {error}"))
                 })?;
@@ -271,10 +281,20 @@ fn json_response(value: &Value) -> Response<Body> {
     response
 }
 
-async fn read(body: Body) -> Result<Bytes, Refusal> {
-    let read = Limited::new(body, BODY_BYTES_MAX).collect().await;
+async fn read(body: Body, long_bodies: &Semaphore) -> Result<Vec<u8>, Refusal> {
     let too_long = |_| Refusal::new(StatusCode::PAYLOAD_TOO_LARGE, format!("at most {BODY_BYTES_MAX} bytes are read"));
-    Ok(read.map_err(too_long)?.to_bytes())
+    let busy = |_| Refusal::new(StatusCode::SERVICE_UNAVAILABLE, "too many long requests arrive at once; try again");
+
+    let mut body = Limited::new(body, BODY_BYTES_MAX);
+    let mut bytes = Vec::new();
+    let mut permit = None;
+    while let Some(frame) = body.frame().await {
+        bytes.extend_from_slice(&frame.map_err(too_long)?.into_data().unwrap_or_default());
+        if permit.is_none() && bytes.len() > SHORT_BODY_BYTES {
+            permit = Some(long_bodies.try_acquire().map_err(busy)?);
+        }
+    }
+    Ok(bytes)
 }
 
 #[cfg(test)]
@@ -283,8 +303,14 @@ mod tests {
 
     #[tokio::test]
     async fn long_bodies_are_refused() {
-        assert!(read(Body::from(vec![0; BODY_BYTES_MAX])).await.is_ok());
-        let refused = read(Body::from(vec![0; BODY_BYTES_MAX + 1])).await;
-        assert_eq!(refused.err().map(|refusal| refusal.status), Some(StatusCode::PAYLOAD_TOO_LARGE));
+        for (bytes, permits, status) in [
+            (BODY_BYTES_MAX, 1, None),
+            (BODY_BYTES_MAX + 1, 1, Some(StatusCode::PAYLOAD_TOO_LARGE)),
+            (SHORT_BODY_BYTES, 0, None),
+            (SHORT_BODY_BYTES + 1, 0, Some(StatusCode::SERVICE_UNAVAILABLE)),
+        ] {
+            let result = read(Body::from(vec![0; bytes]), &Semaphore::new(permits)).await;
+            assert_eq!(result.err().map(|refusal| refusal.status), status);
+        }
     }
 }

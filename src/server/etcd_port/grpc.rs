@@ -14,6 +14,7 @@ use futures_util::{StreamExt as _, TryStreamExt as _};
 use http::{Request, Response};
 use hyper::body::Incoming;
 use meridian_etcd::{Fault, Method, REQUEST_BYTES_MAX};
+use meridian_node::ReceivedRequest;
 use meridian_proto::stream;
 use std::sync::Arc;
 use tokio::time::timeout;
@@ -41,17 +42,20 @@ pub(super) async fn answer(
             true => Box::pin(timeout(call.patience, read_gzip(body, flow))).await,
             false => timeout(call.patience, message::read(&mut body, REQUEST_BYTES_MAX, &flow)).await,
         };
-        let message = message.map_err(|_late| Fault::TIMED_OUT)?.map_err(unreadable)?;
+        let (message, _memory) = message.map_err(|_late| Fault::TIMED_OUT)?.map_err(unreadable)?;
         dispatch::answer(&call, message).await.map(response::of_message)
     };
     answered.await.unwrap_or_else(|fault| status_of(fault).into_http())
 }
 
 /// As [`message::read`].
-async fn read_gzip(body: Incoming, flow: Arc<Flow>) -> Result<bytes::Bytes, Unreadable> {
-    let mut messages = message::read_all(body, REQUEST_BYTES_MAX, true, flow).boxed();
+async fn read_gzip(body: Incoming, flow: Arc<Flow>) -> Result<(bytes::Bytes, Option<ReceivedRequest>), Unreadable> {
+    let mut messages = message::read_all(body, REQUEST_BYTES_MAX, true, Arc::clone(&flow)).boxed();
     let first = messages.try_next().await?.ok_or(Unreadable::Incomplete)?;
-    messages.try_next().await.map(|_| first)
+    messages.try_next().await?;
+
+    let memory = flow.receive(first.len());
+    Ok((first, memory))
 }
 
 /// Answers a call of `grpc.health.v1.Health`, as the other port does.

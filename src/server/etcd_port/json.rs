@@ -86,10 +86,13 @@ async fn call(
     let call = Admitted::new(process, client, method, &head.headers).await?;
     let described = descriptor(method);
     let (input, output) = (described.input(), described.output());
-    let mut requests: Messages = objects(body, flow).map(move |object| from_json(&input, &object?)).boxed();
+    let mut requests: Messages =
+        objects(body, Arc::clone(&flow)).map(move |object| from_json(&input, &object?)).boxed();
     if !dispatch::is_stream(method) {
         let request = timeout(call.patience, requests.next()).await.map_err(|_late| Fault::TIMED_OUT)?;
-        let reply = dispatch::answer(&call, request.transpose()?.unwrap_or_default()).await?;
+        let request = request.transpose()?.unwrap_or_default();
+        let _memory = flow.receive(request.len());
+        let reply = dispatch::answer(&call, request).await?;
         if reply.len() > json_text::PIECE_BYTES {
             let pieces = json_text::in_pieces(output, reply.slice(PREFIX_BYTES..));
             let frames = pieces.map(|piece| piece.map(Frame::data));
@@ -134,10 +137,11 @@ fn objects(body: Incoming, flow: Arc<Flow>) -> Messages {
                 return Ok(Some((object, (body, text, flow))));
             }
 
+            let bytes = expected_bytes(text.bytes.len(), body.size_hint().exact());
             if reserved.is_none() {
-                let bytes = expected_bytes(text.bytes.len(), body.size_hint().exact());
-                reserved = flow.reserve(bytes)?.inspect(|_| flow.expect(bytes.saturating_sub(text.bytes.len())));
+                reserved = flow.reserve(bytes)?;
             }
+            reserved.iter().for_each(|message| flow.expect(message, bytes.saturating_sub(text.bytes.len())));
             match body.frame().await {
                 Some(Ok(frame)) => text.bytes.extend_from_slice(frame.data_ref().map_or(&[], |data| data)),
                 _ if text.bytes.trim_ascii().is_empty() => return Ok(None),

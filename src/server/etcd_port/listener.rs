@@ -14,7 +14,7 @@ use crate::{
     calls::{self, GIVEN_UP_MAX},
     port::{
         accept::Acceptor,
-        flow::CountedBody,
+        counted_body::CountedBody,
         http2_sizes::Http2Sizes,
         listen::{self, Caller, Connection, KillSwitch},
         response::ResponseBody,
@@ -145,7 +145,7 @@ async fn answer(
         true => Box::pin(grpc::answer(process, client, request)).await,
         false => Box::pin(json::answer(process, client, request)).await,
     };
-    Ok(response.map(|body| CountedBody { body, flow }))
+    Ok(response.map(|body| CountedBody::new(body, flow)))
 }
 
 #[cfg(test)]

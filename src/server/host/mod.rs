@@ -34,7 +34,7 @@ const CHECK_EVERY_MAX: Duration = Duration::from_secs(15);
 /// How often a process that is no node yet looks whether it has become one.
 const WAIT_EVERY: Duration = Duration::from_millis(200);
 /// The faults that the node sets itself.
-const OF_NODE: [Kind; 3] = [Kind::DroppedPurged, Kind::FilesLost, Kind::DiskUnchecked];
+const OF_NODE: [Kind; 4] = [Kind::ClientsWait, Kind::DroppedPurged, Kind::FilesLost, Kind::DiskUnchecked];
 
 /// Faults with their causes.
 type Faults = Vec<(Kind, String)>;

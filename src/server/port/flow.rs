@@ -1,14 +1,12 @@
 //! Ties a client's connection to the node's budgets for requests and answers.
 //!
-//! The connection is not read while its requests wait for memory. It is closed if it holds memory that others need, and moves no
-//! bytes. Every library recovers from a lost connection, and only that frees the buffers of HTTP/2.
+//! The connection is not read while its requests wait for memory. It is closed if its streams hold memory that others need, and
+//! move no bytes. Every library recovers from a lost connection, and only that frees the buffers of HTTP/2.
 
-use super::response::ResponseBody;
-use bytes::Bytes;
+use super::stream_holds::{StreamHold, StreamHolds};
 use futures_util::FutureExt as _;
-use hyper::body::{Body, Frame};
 use meridian_base::error::Error;
-use meridian_node::{Node, RequestAccount, ReservedRequest, ResponseBudget};
+use meridian_node::{Node, ReceivedRequest, RequestAccount, ReservedRequest, ResponseBudget};
 use std::{
     pin::Pin,
     sync::{
@@ -19,15 +17,17 @@ use std::{
     time::Duration,
 };
 use tokio::time::{Sleep, sleep};
-use tonic::Status;
 
 /// Shorter messages reserve nothing, and so never wait.
 pub(crate) const RESERVED_BYTES_MIN: usize = 64 << 10;
 /// Pings and heartbeats stay below this many bytes. Shorter answers hold no memory worth a connection.
-const PROGRESS_BYTES_MIN: usize = 4 << 10;
-/// A connection has stalled after this many checks without progress. A pause of the node counts as one.
-const STALL_CHECKS: u32 = 10;
-const STALL_CHECK_EVERY: Duration = Duration::from_millis(500);
+pub(super) const PROGRESS_BYTES_MIN: usize = 4 << 10;
+/// A connection has stalled after this many heartbeats (5 s) without progress. Only those with a used-up budget count.
+const STALL_CHECKS: usize = 20;
+/// The same for streams of a busy connection (15 s). On a slow link, they may only wait for each other.
+const STREAM_STALL_CHECKS: usize = 60;
+/// How often a connection checks whether the process has become a node.
+const CHECK_NODE_EVERY: Duration = Duration::from_millis(500);
 /// While connections wait, the others pause after this many bytes without a reservation, so that their calls can make one.
 /// HTTP/2 would otherwise read a whole window first.
 const BURST_BYTES: usize = 16 << 10;
@@ -42,7 +42,14 @@ pub(crate) struct Flow {
     /// The count of read bytes at which the latest message with a reservation is complete.
     expected_until: AtomicUsize,
     written_bytes: AtomicUsize,
-    unsent_frames: AtomicUsize,
+    requests: StreamHolds,
+    pub(super) answers: StreamHolds,
+}
+
+/// The memory of a large message that has begun to arrive.
+pub(crate) struct ArrivingMessage {
+    pub(super) reserved: ReservedRequest,
+    hold: Arc<StreamHold>,
 }
 
 impl Flow {
@@ -52,64 +59,77 @@ impl Flow {
     }
 
     /// Reserves memory for a message that has begun to arrive. `None`: it needs none.
-    pub(crate) fn reserve(&self, bytes: usize) -> Result<Option<ReservedRequest>, Error> {
-        let budgets = self.budgets.get().filter(|_| bytes >= RESERVED_BYTES_MIN);
-        budgets.map(|(requests, _)| requests.reserve(bytes as u64)).transpose()
+    pub(crate) fn reserve(&self, bytes: usize) -> Result<Option<ArrivingMessage>, Error> {
+        let Some(account) = self.account_for(bytes) else { return Ok(None) };
+        let message = ArrivingMessage { reserved: account.reserve(bytes as u64)?, hold: self.requests.begin() };
+        message.hold.add(bytes);
+        Ok(Some(message))
     }
 
-    /// Notes that a message with a reservation still lacks this many bytes.
-    pub(crate) fn expect(&self, missing: usize) {
+    /// Counts a message that has arrived in one piece.
+    #[inline]
+    pub(crate) fn receive(&self, bytes: usize) -> Option<ReceivedRequest> {
+        Some(self.account_for(bytes)?.receive(bytes as u64))
+    }
+
+    #[inline]
+    fn account_for(&self, bytes: usize) -> Option<&Arc<RequestAccount>> {
+        if bytes < RESERVED_BYTES_MIN { None } else { self.budgets.get().map(|(requests, _)| requests) }
+    }
+
+    /// Whether the node does not read the connection now.
+    pub(crate) fn waits_for_memory(&self) -> bool {
+        self.budgets.get().is_some_and(|(requests, _)| requests.is_waiting())
+    }
+
+    /// Notes that a message has grown, and still lacks this many bytes.
+    pub(crate) fn expect(&self, message: &ArrivingMessage, missing: usize) {
+        message.hold.note_progress();
         self.expected_until.store(self.read_bytes.load(Relaxed) + missing, Relaxed);
     }
 
-    /// Returns what the client does, when its connection has to be closed. Sets no timer while the node has enough memory.
+    /// Returns what the client does, when its connection has to be closed. Sleeps while the node has enough memory.
     pub(crate) async fn until_stalled(&self, node: impl Fn() -> Option<Arc<Node>>) -> &'static str {
         let (requests, answers) = loop {
             match self.budgets(node()) {
                 Some(budgets) => break budgets,
-                None => sleep(STALL_CHECK_EVERY).await,
+                None => sleep(CHECK_NODE_EVERY).await,
             }
         };
 
-        let holds_requests = || requests.bytes() > 0 && !requests.is_waiting();
-        // A connection that is not read gets no new window for its answers.
-        let holds_answers = || self.unsent_frames.load(Relaxed) > 0 && !requests.is_waiting();
-        let sending = async {
-            loop {
-                requests.budget().until_exhausted().await;
-                if stands_still(&self.read_bytes, holds_requests).await && requests.budget().is_exhausted() {
-                    return "has stopped in the middle of a request";
-                }
-            }
-        };
-        let reading = async {
-            loop {
-                answers.until_exhausted().await;
-                if stands_still(&self.written_bytes, holds_answers).await && !answers.has_room() {
-                    return "reads no answers";
-                }
-            }
-        };
-
+        let sending = until_still(&self.requests, &self.read_bytes, requests, || requests.budget().until_exhausted());
+        let reading = until_still(&self.answers, &self.written_bytes, requests, || answers.until_exhausted());
         tokio::select! {
             biased;
-            fault = sending => fault,
-            fault = reading => fault,
+            () = sending => "has stopped in the middle of a request",
+            () = reading => "reads no answers",
         }
     }
 }
 
-/// Whether a count of bytes stays nearly the same for long, while the connection holds memory.
-async fn stands_still(bytes: &AtomicUsize, holds_memory: impl Fn() -> bool) -> bool {
-    let before = bytes.load(Relaxed);
-    let is_still = || holds_memory() && bytes.load(Relaxed).wrapping_sub(before) < PROGRESS_BYTES_MIN;
-    for _ in 0..STALL_CHECKS {
-        if !is_still() {
-            return false;
+/// Ends when one direction of a connection has stalled. `moved` counts its bytes at the socket.
+async fn until_still<F: Future>(
+    streams: &StreamHolds,
+    moved: &AtomicUsize,
+    requests: &RequestAccount,
+    next_check: impl Fn() -> F,
+) {
+    let mut moved_before = 0;
+    let mut still_checks = 0;
+    while still_checks < STALL_CHECKS && streams.still_bytes(STREAM_STALL_CHECKS) < RESERVED_BYTES_MIN {
+        next_check().await;
+        // A connection that is not read gets no new window for its answers either.
+        if requests.is_waiting() {
+            continue;
         }
-        sleep(STALL_CHECK_EVERY).await;
+
+        streams.count_check();
+        still_checks += 1;
+        if streams.still_bytes(0) == 0 || moved.load(Relaxed).wrapping_sub(moved_before) >= PROGRESS_BYTES_MIN {
+            moved_before = moved.load(Relaxed);
+            still_checks = 0;
+        }
     }
-    is_still()
 }
 
 /// The end of a [`Flow`] at the socket.
@@ -155,48 +175,5 @@ impl Valve {
     pub(super) fn count_written(&self, bytes: usize) -> usize {
         self.flow.written_bytes.fetch_add(bytes, Relaxed);
         bytes
-    }
-}
-
-/// A response whose long frames count for its connection until they are sent.
-pub(crate) struct CountedBody {
-    pub(crate) body: ResponseBody,
-    pub(crate) flow: Arc<Flow>,
-}
-
-impl Body for CountedBody {
-    type Data = Bytes;
-    type Error = Status;
-
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        let mut polled = Pin::new(&mut self.body).poll_frame(cx);
-        if let Poll::Ready(Some(Ok(frame))) = &mut polled
-            && let Some(data) = frame.data_mut().filter(|data| data.len() >= PROGRESS_BYTES_MIN)
-        {
-            self.flow.unsent_frames.fetch_add(1, Relaxed);
-            *data = Bytes::from_owner(UnsentFrame { data: std::mem::take(data), flow: Arc::clone(&self.flow) });
-        }
-        polled
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.body.is_end_stream()
-    }
-}
-
-struct UnsentFrame {
-    data: Bytes,
-    flow: Arc<Flow>,
-}
-
-impl AsRef<[u8]> for UnsentFrame {
-    fn as_ref(&self) -> &[u8] {
-        &self.data
-    }
-}
-
-impl Drop for UnsentFrame {
-    fn drop(&mut self) {
-        self.flow.unsent_frames.fetch_sub(1, Relaxed);
     }
 }

@@ -130,16 +130,7 @@ impl Connection<net::Stream> {
     pub(crate) async fn open(mut self, security: &Security, newcomer: Arc<Newcomer>) -> Option<Opened> {
         let first = self.first_byte().await?;
         let from = self.peer();
-        let Self { stream, killed, dead, guests_max, valve, .. } = self;
-        let stream = stream.into_inner();
-        let calls = |stream| Connection {
-            stream: CoalescedStream::new(stream),
-            killed,
-            dead,
-            newcomer: Some(newcomer),
-            guests_max,
-            valve,
-        };
+        let (stream, calls) = self.unwrap_for(newcomer);
         if first != tls::FIRST_BYTE {
             let is_frames = first == GREETING[0];
             if security.requires_tls() {
@@ -176,8 +167,7 @@ impl Connection<net::Stream> {
     ) -> Option<(Connection<Stream>, Caller, Option<Vec<u8>>, Option<String>)> {
         let first = self.first_byte().await?;
         let from = self.peer();
-        let Self { stream, killed, dead, guests_max, valve, .. } = self;
-        let stream = stream.into_inner();
+        let (stream, calls) = self.unwrap_for(newcomer);
         let (stream, caller, certificate, host) = if first == tls::FIRST_BYTE {
             let Some(certificates) = security.certificates() else {
                 refusals::no_certificate(from);
@@ -202,19 +192,22 @@ impl Connection<net::Stream> {
         } else {
             (Stream::Plain(stream), Caller::Plain, None, None)
         };
-        Some((
-            Connection {
-                stream: CoalescedStream::new(stream),
-                killed,
-                dead,
-                newcomer: Some(newcomer),
-                guests_max,
-                valve,
-            },
-            caller,
-            certificate,
-            host,
-        ))
+        Some((calls(stream), caller, certificate, host))
+    }
+
+    /// The socket, and a function that makes it a client's connection again after the handshake.
+    fn unwrap_for(self, newcomer: Arc<Newcomer>) -> (net::Stream, impl FnOnce(Stream) -> Connection<Stream>) {
+        let Self { stream, killed, dead, guests_max, valve, .. } = self;
+        let newcomer = Some(newcomer);
+        let wrap = move |stream| Connection {
+            stream: CoalescedStream::new(stream),
+            killed,
+            dead,
+            newcomer,
+            guests_max,
+            valve,
+        };
+        (stream.into_inner(), wrap)
     }
 
     /// The address of the other end.

@@ -3,13 +3,13 @@
 //! Invariant: a message above the limit is refused by its prefix. Below it, memory is taken only for bytes that have
 //! arrived, or that the node's budget has granted.
 
-use super::flow::Flow;
+use super::flow::{ArrivingMessage, Flow};
 use bytes::{Buf as _, Bytes};
 use futures_util::stream::{self, Stream};
 use http_body_util::BodyExt as _;
 use hyper::body::Body;
 use meridian_base::error::Error;
-use meridian_node::ReservedRequest;
+use meridian_node::ReceivedRequest;
 use meridian_proto::frame::PREFIX_BYTES;
 use std::{io::Read as _, sync::Arc};
 
@@ -24,12 +24,12 @@ pub(crate) enum Unreadable {
     NoMemory(Box<Error>),
 }
 
-/// Reads a body to its end, and returns its first message. Copies nothing if that has arrived in one piece.
+/// Reads a body to its end, and returns its first message with its memory. Copies nothing if it has arrived in one piece.
 pub(crate) async fn read(
     body: &mut (impl Body<Data = Bytes> + Unpin),
     bytes_max: usize,
     flow: &Flow,
-) -> Result<Bytes, Unreadable> {
+) -> Result<(Bytes, Option<ReceivedRequest>), Unreadable> {
     let mut cutter = Cutter::default();
     let message = loop {
         cutter.push(next_piece(body).await.ok_or(Unreadable::Incomplete)?);
@@ -40,7 +40,7 @@ pub(crate) async fn read(
 
     // HTTP/2 resets a stream that is answered before its request has ended.
     while next_piece(body).await.is_some() {}
-    Ok(message)
+    Ok((message, cutter.take_memory(flow)))
 }
 
 /// The messages of a body, each as soon as it has arrived. `has_gzip`: the call has announced that compression.
@@ -54,6 +54,7 @@ pub(crate) fn read_all(
     stream::try_unfold((body, cutter, flow), move |(mut body, mut cutter, flow)| async move {
         loop {
             if let Some(message) = cutter.next(bytes_max, &flow)? {
+                drop(cutter.take_memory(&flow));
                 // Copied, because a watch keeps its keys for long, and they would keep the whole buffer.
                 return Ok(Some((Bytes::copy_from_slice(&message), (body, cutter, flow))));
             }
@@ -71,7 +72,10 @@ pub(crate) fn read_all(
 pub(crate) struct Cutter {
     /// The beginning of a message from earlier pieces.
     begun: Vec<u8>,
-    reserved: Option<ReservedRequest>,
+    /// Stays until the memory is taken: a unary call needs more bytes of its connection until its body has ended.
+    arriving: Option<ArrivingMessage>,
+    /// The size of the last message.
+    last_bytes: usize,
     /// The rest of the last piece.
     piece: Bytes,
     has_gzip: bool,
@@ -84,7 +88,7 @@ impl Cutter {
         self.piece = piece;
     }
 
-    /// The next message. `None`: more bytes are needed.
+    /// The next message. `None`: more bytes are needed. Call [`Self::take_memory`] after each message.
     pub(crate) fn next(&mut self, bytes_max: usize, flow: &Flow) -> Result<Option<Bytes>, Unreadable> {
         if self.piece.is_empty() {
             return Ok(None);
@@ -97,13 +101,19 @@ impl Cutter {
         };
         let Some(mut message) = whole else { return Ok(None) };
 
+        self.last_bytes = message.len();
         let is_compressed = message[0] == 1;
         message.advance(PREFIX_BYTES);
         if is_compressed { decompress(&message, bytes_max).map(Some) } else { Ok(Some(message)) }
     }
 
-    pub(crate) fn waits_for_memory(&self) -> bool {
-        self.reserved.as_ref().is_some_and(|reserved| !reserved.is_granted())
+    /// The memory of the last message, if that was large. Keep it until the message is answered.
+    #[inline]
+    pub(crate) fn take_memory(&mut self, flow: &Flow) -> Option<ReceivedRequest> {
+        match self.arriving.take() {
+            Some(message) => Some(message.reserved.complete()),
+            None => flow.receive(self.last_bytes),
+        }
     }
 
     /// Adds bytes of the piece to the message that has begun. Returns it with its prefix, if it is complete.
@@ -111,21 +121,18 @@ impl Cutter {
         self.fill_to(PREFIX_BYTES);
         let Some(end) = self.end_of_message(&self.begun, bytes_max)? else { return Ok(None) };
 
-        if self.reserved.is_none() {
-            self.reserved = flow.reserve(end).map_err(|error| Unreadable::NoMemory(Box::new(error)))?;
+        if self.arriving.is_none() {
+            self.arriving = flow.reserve(end).map_err(|error| Unreadable::NoMemory(Box::new(error)))?;
         }
-        if self.reserved.as_ref().is_some_and(ReservedRequest::is_granted) {
+        if self.arriving.as_ref().is_some_and(|message| message.reserved.is_granted()) {
             self.begun.reserve_exact(end - self.begun.len());
         }
 
         self.fill_to(end);
-        if self.reserved.is_some() {
-            flow.expect(end - self.begun.len());
-        }
+        self.arriving.iter().for_each(|message| flow.expect(message, end - self.begun.len()));
         if self.begun.len() < end {
             return Ok(None);
         }
-        self.reserved = None;
         Ok(Some(std::mem::take(&mut self.begun).into()))
     }
 
@@ -188,7 +195,11 @@ mod tests {
             for size in 1..=12 {
                 let frames = bytes.chunks(size).map(|piece| Ok::<_, ()>(Frame::data(Bytes::from_static(piece))));
                 let got = read(&mut StreamBody::new(stream::iter(frames)), 3, &Flow::default()).now_or_never().unwrap();
-                assert_eq!(got, want.clone().map(Bytes::from), "{bytes:?} in pieces of {size}");
+                assert_eq!(
+                    got.map(|(message, _)| message),
+                    want.clone().map(Bytes::from),
+                    "{bytes:?} in pieces of {size}"
+                );
             }
         }
     }

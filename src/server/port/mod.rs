@@ -2,6 +2,7 @@
 
 pub(crate) mod accept;
 pub(crate) mod call_tasks;
+pub(crate) mod counted_body;
 pub(crate) mod flow;
 pub(crate) mod guests;
 pub(crate) mod http2_sizes;
@@ -13,3 +14,4 @@ pub(crate) mod newcomers;
 pub(crate) mod rare;
 pub(crate) mod refusals;
 pub(crate) mod response;
+mod stream_holds;

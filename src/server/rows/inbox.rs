@@ -15,6 +15,7 @@ use bytes::Bytes;
 use futures_util::FutureExt as _;
 use hyper::body::{Body as _, Incoming};
 use meridian_base::error::Error;
+use meridian_node::ReceivedRequest;
 use std::{
     fmt::Display,
     pin::Pin,
@@ -60,7 +61,12 @@ impl Inbox {
 
     /// Whether the node holds up the next message.
     pub(super) fn waits_for_memory(&self) -> bool {
-        self.cutter.waits_for_memory()
+        self.flow.waits_for_memory()
+    }
+
+    /// See [`Cutter::take_memory`].
+    pub(super) fn take_memory(&mut self) -> Option<ReceivedRequest> {
+        self.cutter.take_memory(&self.flow)
     }
 
     /// The next message. `None`: the client sends no more, or has left.

@@ -1,14 +1,16 @@
 //! Executes a bundle of a pipeline that may have to wait.
 
-use super::outbox::{PipelineShare, REPLY_BYTES_MAX, Ticket};
-use crate::{Process, Responder, access::Sender};
+use super::{
+    outbox::{REPLY_BYTES_MAX, Ticket},
+    unrouted::{UnroutedReads, is_plain_read, reads_at_once},
+};
+use crate::{Process, access::Sender};
 use futures_util::{FutureExt as _, StreamExt as _, stream::FuturesUnordered};
 use meridian_base::{error::Error, key::NodeId};
-use meridian_node::SMALL_RESPONSE_BYTES;
+use meridian_node::ReceivedRequest;
 use meridian_proto::{
     batch::Items,
     op::{self, Answer, Op},
-    v1,
 };
 use meridian_service::{
     SharedCheck,
@@ -20,16 +22,14 @@ use meridian_telemetry::traces::Span;
 use std::sync::Arc;
 use tokio::time::Instant;
 
-/// A read that waits in the router takes tens of kilobytes. So a node with less memory for answers begins only a few of a bundle.
-const SMALL_BUDGET_BYTES: u64 = 32 << 20;
-const READS_WITH_SMALL_BUDGET: usize = 16;
-
 /// Requests that are executed together. Their rights and quotas were checked.
 pub(super) struct Job {
     pub(super) requests: Vec<op::Request>,
     pub(super) sender: Arc<Sender>,
     pub(super) began: Instant,
     pub(super) ticket: Ticket,
+    /// Counts the message of large writes.
+    pub(super) _memory: Option<Arc<ReceivedRequest>>,
 }
 
 /// How a job is executed.
@@ -110,7 +110,7 @@ impl Job {
     /// answer is sent when it is ready, with the others that are.
     async fn answer_each(mut self, process: Arc<Process>, pass_to: Option<NodeId>) {
         let has_plain_pages = self.ask_for_packed();
-        let share = self.ticket.share();
+        let reads = UnroutedReads::new(self.ticket.share(), pass_to, self.began);
         let reply_to = async |request: op::Request| {
             let id = request.id;
             let is_write = is_write(request.op.as_ref());
@@ -120,15 +120,7 @@ impl Job {
                 Err(error) => return reply_of(id, Err(error)),
             };
 
-            let again = is_plain_read(&request).then(|| request.clone());
-            let mut reply = reply_by(&running.responder, pass_to, request).await;
-            if let Some(request) = again
-                && is_large(&reply)
-                && !share.budget(running.responder.node()).has_room()
-            {
-                drop(reply);
-                reply = Box::pin(read_again(&running.responder, pass_to, request, &share, self.began)).await;
-            }
+            let reply = reads.reply(&running.responder, request).await;
             final_reply(&process, reply, &process.check_still(running.responder.node(), &self.sender, is_write))
         };
 
@@ -166,52 +158,6 @@ impl Job {
             }
         }
         has_changed
-    }
-}
-
-/// How many reads without a route a job begins at once.
-fn reads_at_once(process: &Process) -> usize {
-    let running = process.running.load();
-    let budget = running.as_ref().map(|running| running.responder.node().response_budget().used().1);
-    if budget.is_some_and(|bytes| bytes < SMALL_BUDGET_BYTES) { READS_WITH_SMALL_BUDGET } else { usize::MAX }
-}
-
-async fn reply_by(responder: &Responder, pass_to: Option<NodeId>, request: op::Request) -> op::Reply {
-    match pass_to {
-        None => responder.reply(request).await,
-        Some(node) => responder.pass_on(node, request).await,
-    }
-}
-
-/// Whether a request reads rows, and has no other effect.
-fn is_plain_read(request: &op::Request) -> bool {
-    matches!(&request.op, Some(op @ (Op::Get(_) | Op::BatchGet(_) | Op::Scan(_))) if !op.reserves())
-}
-
-fn is_large(reply: &op::Reply) -> bool {
-    let row_bytes = |get: &v1::GetReply| get.row.as_ref().map_or(0, |row| row.value.len());
-    let bytes = match &reply.result {
-        Some(Answer::Get(get)) => row_bytes(get),
-        Some(Answer::BatchGet(batch)) => batch.items.iter().map(row_bytes).sum(),
-        Some(Answer::Scan(page)) => page.packed_rows.len() + page.rows.iter().map(|row| row.value.len()).sum::<usize>(),
-        _ => 0,
-    };
-    bytes as u64 > SMALL_RESPONSE_BYTES
-}
-
-/// Repeats a read when its client has taken earlier answers. The replica that executes it does not know the client's share.
-async fn read_again(
-    responder: &Responder,
-    pass_to: Option<NodeId>,
-    request: op::Request,
-    share: &PipelineShare,
-    began: Instant,
-) -> op::Reply {
-    let deadline = responder.deadline_of(std::slice::from_ref(&request), began);
-    let _permit = share.permit_to_repeat().await;
-    match share.budget(responder.node()).wait_for_room(deadline).await {
-        Ok(()) => reply_by(responder, pass_to, request).await,
-        Err(full) => reply_of(request.id, Err(full)),
     }
 }
 

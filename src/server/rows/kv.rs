@@ -58,7 +58,7 @@ impl KvService {
         let end = Instant::now() + patience(asked, Duration::MAX);
         let message = timeout_at(end, message::read(&mut body, bytes_max, flow)).await;
         let message = message.map_err(|_late| refused(path, deadline_passed()))?;
-        let message = message.map_err(|why| match why {
+        let (message, _memory) = message.map_err(|why| match why {
             // gRPC prescribes this code.
             message::Unreadable::Compressed if !head.headers.contains_key("grpc-encoding") => {
                 Status::internal("the message is marked as compressed, but the request names no encoding")

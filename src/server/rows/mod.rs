@@ -9,3 +9,4 @@ mod outbox;
 pub(crate) mod pipeline;
 pub(crate) mod row_watch;
 pub(crate) mod shared_waits;
+mod unrouted;

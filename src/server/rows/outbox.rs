@@ -12,8 +12,8 @@ use std::{
 };
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-/// Reads that have found the share used up are repeated this many at a time. Their answers can exceed the share.
-const REPEATED_READS_MAX: usize = 2;
+/// A read that has found the share used up is repeated with some of these permits, by its part of the share.
+const REPEAT_PERMITS: u64 = 256;
 /// Most answers in one message.
 const REPLIES_MAX: usize = 512;
 /// A message with this many bytes is sent without waiting for more answers, while its bytes are still in the CPU's
@@ -53,7 +53,7 @@ pub(super) struct PipelineShare {
 
 impl Default for PipelineShare {
     fn default() -> Self {
-        Self { budget: OnceLock::new(), repeats: Semaphore::new(REPEATED_READS_MAX) }
+        Self { budget: OnceLock::new(), repeats: Semaphore::new(REPEAT_PERMITS as usize) }
     }
 }
 
@@ -62,9 +62,12 @@ impl PipelineShare {
         self.budget.get_or_init(|| node.response_budget().share())
     }
 
-    /// Each holder gives up by its deadline, which bounds this wait.
-    pub(super) async fn permit_to_repeat(&self) -> SemaphorePermit<'_> {
-        self.repeats.acquire().await.expect("it is never closed")
+    /// Waits until an answer of this size may be fetched. Each holder gives up by its deadline, which bounds this wait.
+    pub(super) async fn permit_to_repeat(&self, node: &Node, bytes: u64) -> SemaphorePermit<'_> {
+        // The limit of the share is low just when reads queue up here. This is half of what a lone client gets.
+        let share = (node.response_budget().used().1 / 8).max(1);
+        let permits = (REPEAT_PERMITS * bytes).div_ceil(share).min(REPEAT_PERMITS);
+        self.repeats.acquire_many(permits as u32).await.expect("it is never closed")
     }
 }
 

@@ -42,7 +42,7 @@ use meridian_base::{
     key::NodeId,
 };
 use meridian_client::consistency::ReadLevel;
-use meridian_node::Node;
+use meridian_node::{Node, ReceivedRequest};
 use meridian_proto::{
     self as proto,
     batch::{self, Requests},
@@ -95,6 +95,8 @@ struct Client {
     outbox: Outbox,
     waits: Arc<SharedWaits>,
     shared_writes: Option<Queued>,
+    /// The memory of the message whose bundles are being begun.
+    memory: Option<Arc<ReceivedRequest>>,
 }
 
 impl Body for Pipeline {
@@ -136,6 +138,7 @@ impl Pipeline {
             outbox: Outbox::default(),
             waits,
             shared_writes: None,
+            memory: None,
         };
         Self {
             process,
@@ -157,6 +160,9 @@ impl Pipeline {
             {
                 self.end = Some(ended.map_or_else(|error| proto::status_of(&error), |()| Status::ok("")));
             }
+            // The backlog must not keep it, because that waits for as long as the client reads no answers.
+            self.client.memory = None;
+
             let waited = self.client.outbox.next_message(cx);
             if let Some(pieces) = waited.as_ref().filter(|pieces| !pieces.is_empty()) {
                 self.frames = stream::frames_of(pieces).into();
@@ -190,6 +196,7 @@ impl Pipeline {
                 self.process.scope.enter(|| self.client.begin(&self.process, bundle, is_lone));
             } else {
                 let Some(message) = ready!(self.inbox.poll_next(cx))? else { return Poll::Ready(Ok(())) };
+                self.client.memory = self.inbox.take_memory().map(Arc::new);
                 self.divide(Requests::of_pieces(vec![message]))?;
             }
             turn.made_progress();
@@ -292,7 +299,10 @@ impl Client {
 
     fn job(&mut self, place: Place, requests: Vec<op::Request>) -> Job {
         let ticket = self.outbox.ticket(place, requests.len());
-        Job { requests, sender: Arc::clone(&self.sender), began: Instant::now(), ticket }
+        // Reads and watches can wait for their client.
+        let may_write = |op: &Op| op.is_write() || matches!(op, Op::Transact(_));
+        let memory = self.memory.as_ref().filter(|_| requests.iter().flat_map(|one| &one.op).any(may_write)).cloned();
+        Job { requests, sender: Arc::clone(&self.sender), began: Instant::now(), ticket, _memory: memory }
     }
 
     /// Answers and removes the requests that their sender may not make now, or that exceed a quota.

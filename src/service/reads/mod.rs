@@ -9,6 +9,7 @@ pub(crate) mod polls;
 mod queues;
 mod range_read;
 pub(crate) mod scans;
+pub(crate) mod shorter;
 
 use super::{
     convert::{self, ROUTED_BYTES_MAX},

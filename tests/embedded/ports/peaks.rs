@@ -1,11 +1,16 @@
 //! Clients that ask for more memory than a node has left.
 
+use crate::etcd::support::with_port;
 use crate::support::{Cluster, eventually, get, put, scan, virtual_time};
 use bytes::Bytes;
 use futures_util::{StreamExt as _, future::join_all, stream};
-use h2::{SendStream, client::ResponseFuture};
+use h2::{
+    SendStream,
+    client::{ResponseFuture, SendRequest},
+};
 use meridian::{
     env::net,
+    key::PartitionId,
     node::{Budgets, Meter, Node},
     proto::{
         batch::Requests,
@@ -14,7 +19,10 @@ use meridian::{
     },
 };
 use std::{sync::Arc, time::Duration};
-use tokio::time::{Instant, sleep};
+use tokio::{
+    io::AsyncWriteExt as _,
+    time::{Instant, sleep},
+};
 
 const MIB: u64 = 1 << 20;
 const MB: usize = 1_000_000;
@@ -22,7 +30,12 @@ const SECOND: Duration = Duration::from_secs(1);
 
 /// One node with the rows `large` and `medium`. It believes that its process nearly fills a container of 128 MiB.
 async fn crowded() -> (Cluster, Arc<Node>) {
-    let cluster = Cluster::start(1, 1).await;
+    crowded_among(1).await
+}
+
+/// The same for the first of several nodes.
+async fn crowded_among(nodes: usize) -> (Cluster, Arc<Node>) {
+    let cluster = Cluster::start_with(nodes, 1, with_port()).await;
     for (key, bytes) in [("large", MB / 2), ("medium", 20_000)] {
         cluster.kv(0).await.put(put("default", key, &"v".repeat(bytes))).await.unwrap();
     }
@@ -40,7 +53,7 @@ async fn crowded() -> (Cluster, Arc<Node>) {
     });
     node.measure_process(Meter { read, read_files: None, is_alone: true });
     sleep(5 * SECOND).await;
-    assert!(node.request_budget().used().1 < 5 * MIB && node.response_budget().used().1 < 9 * MIB);
+    assert!(node.request_budget().used().1 < 6 * MIB && node.response_budget().used().1 < 9 * MIB);
     (cluster, node)
 }
 
@@ -57,7 +70,56 @@ async fn all_bytes_return(node: &Node) {
     eventually("all bytes are back", async || is_free().then_some(())).await;
 }
 
-/// A put of 1 MB on a connection of its own, of which only the beginning was sent.
+/// A connection whose streams take 64 KiB of their answers until they are read.
+async fn connect(address: impl ToString) -> SendRequest<Bytes> {
+    let socket = net::Stream::connect(address.to_string()).await.unwrap();
+    let (calls, connection) =
+        h2::client::Builder::new().initial_connection_window_size(1 << 30).handshake(socket).await.unwrap();
+    meridian::env::spawn(connection);
+    calls
+}
+
+fn head(path: &str) -> http::Request<()> {
+    http::Request::post(format!("http://node{path}")).header("content-type", "application/grpc").body(()).unwrap()
+}
+
+/// Sends a whole request, and waits for the headers of its answer.
+async fn call(calls: &mut SendRequest<Bytes>, method: &str, message: Bytes) -> Result<h2::RecvStream, h2::Error> {
+    let (answer, mut body) = calls.send_request(head(&format!("/meridian.v1.Kv/{method}")), false)?;
+    body.send_data(message, true)?;
+    Ok(answer.await?.into_body())
+}
+
+/// Keeps a connection busy in both directions, for a minute at most. Returns the seconds until the node has closed it.
+async fn seconds_until_closed(mut calls: SendRequest<Bytes>) -> usize {
+    for second in 0..60 {
+        let written = call(&mut calls, "Put", frame::framed(&put("default", "busy", &"v".repeat(9_000)))).await;
+        if written.and(call(&mut calls, "Get", frame::framed(&get("default", "busy", None))).await).is_err() {
+            return second;
+        }
+        sleep(SECOND).await;
+    }
+    panic!("the connection stays open");
+}
+
+async fn doctor_tells_of_waiting_clients(cluster: &Cluster) -> bool {
+    let findings = cluster.client().await.admin().diagnose(&[]).await.unwrap().findings;
+    findings.iter().any(|finding| finding.kind == "clients_wait")
+}
+
+/// Creates a keyspace whose only replica is on the second node.
+async fn keyspace_elsewhere(cluster: &Cluster) -> String {
+    for name in (0..20).map(|number| format!("far{number}")) {
+        cluster.create_split(&name, &[], 1).await;
+        let partition = PartitionId(cluster.led(&name).await.id);
+        if cluster.dev.node(1).unwrap().node().unwrap().partition(partition).is_some() {
+            return name;
+        }
+    }
+    panic!("all keyspaces are on the first node");
+}
+
+/// A put of 1 MB, of which only the beginning was sent.
 struct BegunPut {
     body: SendStream<Bytes>,
     rest: Bytes,
@@ -66,12 +128,12 @@ struct BegunPut {
 
 impl BegunPut {
     async fn new(cluster: &Cluster) -> Self {
-        let socket = net::Stream::connect(cluster.dev.addresses()[0].as_str()).await.unwrap();
-        let (mut calls, connection) = h2::client::handshake(socket).await.unwrap();
-        meridian::env::spawn(connection);
+        Self::on(&mut connect(&cluster.dev.addresses()[0]).await, "/meridian.v1.Kv/Put").await
+    }
 
-        let head = http::Request::post("http://node/meridian.v1.Kv/Put").header("content-type", "application/grpc");
-        let (answer, mut body) = calls.send_request(head.body(()).unwrap(), false).unwrap();
+    /// Other methods cannot tell from its beginning that the message is a put.
+    async fn on(calls: &mut SendRequest<Bytes>, path: &str) -> Self {
+        let (answer, mut body) = calls.send_request(head(path), false).unwrap();
         let mut rest = frame::framed(&put("default", "sent", &"v".repeat(MB)));
         body.send_data(rest.split_to(1_000), false).unwrap();
         sleep(SECOND / 100).await;
@@ -97,29 +159,33 @@ async fn large_requests_wait_for_memory_and_slow_senders_keep_theirs() {
     for _ in 0..20 {
         puts.push(BegunPut::new(&cluster).await);
     }
-    assert_eq!(node.request_budget().used().0 / MB as u64, 3);
+    assert_eq!(node.request_budget().used().0 / MB as u64, 1);
 
     let last = meridian::env::spawn(puts.pop().unwrap().finish(1));
     let others = meridian::env::spawn(join_all(puts.into_iter().map(|put| put.finish(8))));
     sleep(7 * SECOND).await;
     assert!(!last.is_finished(), "it has sent all, and is not read");
+    assert!(doctor_tells_of_waiting_clients(&cluster).await);
     serves_modest_clients(&cluster).await;
 
     assert!(last.await.unwrap());
     assert_eq!(others.await.unwrap(), [true; 19]);
     all_bytes_return(&node).await;
+
+    sleep(11 * SECOND).await;
+    assert!(!doctor_tells_of_waiting_clients(&cluster).await);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_sender_that_has_stopped_loses_its_connection_only_if_another_waits() {
     let _time = virtual_time();
     let (cluster, node) = crowded().await;
-    let stopped = join_all((0..3).map(|_| BegunPut::new(&cluster))).await;
+    let stopped = BegunPut::new(&cluster).await;
     sleep(60 * SECOND).await;
-    assert_eq!(node.request_budget().used().0 / MB as u64, 3);
+    assert_eq!(node.request_budget().used().0 / MB as u64, 1);
 
     cluster.client().await.keyspace("default").put("other", vec![0; MB]).deadline(8 * SECOND).await.unwrap();
-    assert!(join_all(stopped.into_iter().map(|put| put.finish(1))).await.contains(&false));
+    assert!(!stopped.finish(1).await);
     all_bytes_return(&node).await;
 }
 
@@ -182,4 +248,95 @@ async fn a_client_that_uses_up_the_memory_for_answers_and_reads_none_loses_its_c
     sleep(10 * SECOND).await;
     assert_eq!(node.response_budget().used().0, 0);
     serves_modest_clients(&cluster).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn large_requests_reserve_their_memory_at_every_port() {
+    let _time = virtual_time();
+    let (cluster, node) = crowded().await;
+    let own = cluster.dev.addresses()[0].to_string();
+    let of_etcd = cluster.dev.etcd_addresses()[0].to_string();
+
+    for (address, path) in [
+        (&own, "/meridian.v1.Kv/Pipeline"),
+        (&own, "/meridian.v1.Admin/CreateKeyspace"),
+        (&of_etcd, "/etcdserverpb.KV/Put"),
+        (&of_etcd, "/etcdserverpb.Watch/Watch"),
+    ] {
+        let begun = BegunPut::on(&mut connect(address).await, path).await;
+        sleep(SECOND).await;
+        assert_eq!(node.request_budget().used().0 / MB as u64, 1, "{path}");
+        drop(begun);
+        all_bytes_return(&node).await;
+    }
+
+    let mut json = net::Stream::connect(of_etcd).await.unwrap();
+    json.write_all(b"POST /v3/kv/put HTTP/1.1\r\nhost: localhost\r\ncontent-length: 1000000\r\n\r\n{").await.unwrap();
+    sleep(SECOND).await;
+    assert_eq!(node.request_budget().used().0, MB as u64);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_busy_connection_does_not_protect_a_request_that_has_stopped() {
+    let _time = virtual_time();
+    let (cluster, node) = crowded().await;
+    let mut calls = connect(&cluster.dev.addresses()[0]).await;
+    let _stopped = BegunPut::on(&mut calls, "/meridian.v1.Kv/Put").await;
+    let waiting = meridian::env::spawn(BegunPut::new(&cluster).await.finish(1));
+
+    assert!((14..17).contains(&seconds_until_closed(calls).await));
+    assert!(waiting.await.unwrap());
+    all_bytes_return(&node).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_busy_connection_does_not_protect_answers_that_nobody_reads() {
+    let _time = virtual_time();
+    let (cluster, node) = crowded().await;
+    let mut calls = connect(&cluster.dev.addresses()[0]).await;
+    let mut unread = Vec::new();
+    while node.response_budget().has_room() {
+        unread.push(call(&mut calls, "Get", frame::framed(&get("default", "large", None))).await.unwrap());
+        assert!(unread.len() < 30);
+    }
+
+    assert!((14..17).contains(&seconds_until_closed(calls).await));
+    all_bytes_return(&node).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_large_write_counts_while_it_waits_for_another_node() {
+    let _time = virtual_time();
+    let (mut cluster, node) = crowded_among(2).await;
+    let write = put(&keyspace_elsewhere(&cluster).await, "k", &"v".repeat(MB * 2 / 3));
+    let in_pipeline = Requests::of(&[v1::Request { op: Some(Op::Put(write.clone())), ..Default::default() }]);
+    let mut kv = cluster.kv(0).await;
+    cluster.dev.kill(1);
+
+    let _replies = kv.pipeline(stream::iter([in_pipeline])).await.unwrap();
+    meridian::env::spawn(async move { kv.put(write).await });
+    sleep(SECOND / 4).await;
+    assert!(node.request_budget().used().0 > MB as u64);
+    all_bytes_return(&node).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_large_row_of_another_node_waits_for_memory_and_a_small_one_does_not() {
+    let _time = virtual_time();
+    let (cluster, node) = crowded_among(2).await;
+    let far = keyspace_elsewhere(&cluster).await;
+    let mut kv = cluster.kv(0).await;
+    for (key, bytes) in [("large", MB), ("medium", 20_000)] {
+        kv.put(put(&far, key, &"v".repeat(bytes))).await.unwrap();
+    }
+
+    let mut held = node.response_budget().hold();
+    held.set(10 * MIB);
+    assert!(kv.get(get(&far, "medium", None)).await.unwrap().into_inner().found);
+    let large = meridian::env::spawn(async move { kv.get(get(&far, "large", None)).await });
+    sleep(SECOND).await;
+    assert!(!large.is_finished());
+
+    drop(held);
+    assert_eq!(large.await.unwrap().unwrap().into_inner().row.unwrap().value.len(), MB);
 }

@@ -5,9 +5,11 @@
 //! | `histories` | the keyspaces of all workloads get a history | those of the workloads |
 //! | `disks` | a client fills the disks and deletes its rows again; other files fill single disks | writes work after the deletion, and beside one full disk |
 //! | `memory` | processes take more memory for a while | a full member stops puts but no deletes, and puts work again afterwards |
+//! | `crowd` | servers have small budgets, and clients send or read large rows slowly, or stop | large rows arrive whole, also beside the stopped clients |
 //! | `large_rows` | with tight transfers, snapshots have to wait for each other | all replicas become equal |
 //! | `past` | a keyspace with a history is emptied, so the cluster wants to merge it | its rows can still be read at an earlier time |
 
+mod crowd;
 mod disks;
 mod large_rows;
 mod memory;
@@ -50,6 +52,7 @@ const PAUSE: Duration = Duration::from_millis(100);
 /// After the faults, each step must be done within this time.
 const WITHIN: Duration = Duration::from_secs(40);
 
+pub(crate) use crowd::budgets;
 pub(crate) use memory::check_buffers_returned;
 
 /// What a plan has chosen.
@@ -63,6 +66,8 @@ pub(crate) struct Room {
     pub(crate) memory: Vec<memory::Swelling>,
     #[serde(default)]
     pub(crate) large_rows: bool,
+    #[serde(default)]
+    pub(crate) crowd: bool,
 }
 
 impl Room {
@@ -74,6 +79,7 @@ impl Room {
             disks: rng.random_bool(0.2).then_some(disks),
             past: rng.random_bool(0.1),
             memory: memory::Swelling::draw(&mut stream(seed, "memory"), nodes, chaos_ms),
+            crowd: stream(seed, "crowd").random_bool(0.35),
             large_rows: stream(seed, "large rows").random_bool(0.5),
         }
     }
@@ -84,6 +90,7 @@ pub(crate) struct Running {
     world: World,
     disks: Option<disks::Running>,
     memory: Option<memory::Running>,
+    crowd: Option<JoinHandle<crowd::Stopped>>,
     past: Option<JoinHandle<Option<u64>>>,
 }
 
@@ -106,6 +113,7 @@ pub(crate) fn start(world: &World, plan: &Arc<Plan>) -> Running {
         world: world.clone(),
         disks: plan.room.disks.clone().map(|disks| disks::start(world, disks, plan.chaos_ms)),
         memory: (!plan.room.memory.is_empty()).then(|| memory::start(world, plan.room.memory.clone())),
+        crowd: crowd::is_in(plan).then(|| spawn(crowd::gather(world.clone(), plan.chaos_ms))),
         past: plan.room.past.then(|| spawn(past::write_and_delete(world.clone()))),
     }
 }
@@ -117,6 +125,12 @@ impl Running {
             Some(past) => ended(past, "a keyspace with a history is filled and emptied", failures).await.flatten(),
             None => None,
         };
+        if let Some(crowd) = self.crowd
+            && let Some(stopped) = ended(crowd, "a crowd gathers", failures).await
+        {
+            crowd::check(&self.world, stopped, failures).await;
+        }
+
         let may_give_way = self.disks.is_some() || self.memory.is_some();
         if let Some(disks) = self.disks {
             disks.check(failures).await;

@@ -48,6 +48,7 @@ pub(super) struct LoadingWatch {
     /// The replicas that the map adds to groups here.
     added: Vec<PartitionId>,
     replaces_a_node: bool,
+    has_unready_members: bool,
     awaited: BTreeMap<PartitionId, Awaited>,
     received_bytes: u64,
     /// The bytes of work that ended long ago.
@@ -60,6 +61,11 @@ pub(super) struct LoadingWatch {
 }
 
 impl LoadingWatch {
+    /// Whether replicas that are members of their groups still lack rows.
+    pub(super) fn is_catching_up(&self, node: &Node) -> bool {
+        self.has_unready_members || node.is_opening()
+    }
+
     pub(super) fn look(&mut self, node: &Arc<Node>, map: &Map) {
         self.follow(node, map);
         let opening = node.loading.opening.lock();
@@ -84,6 +90,7 @@ impl LoadingWatch {
         let is_member = |id: &PartitionId| !new.contains(id);
         let unready = unopened.iter().copied().chain(awaited.iter().copied().filter(is_member));
         let unready: Vec<u64> = unready.take(UNREADY_LISTED_MAX).map(|id| id.0).collect();
+        self.has_unready_members = !unready.is_empty();
         let progress = if is_start || !awaited.is_empty() {
             let stage = if is_start { Stage::Replicas } else { Stage::CatchUp };
             let left_bytes = unread_bytes + self.left_bytes(node, &new, &lacking);

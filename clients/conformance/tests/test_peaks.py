@@ -1,0 +1,91 @@
+"""Other clients use up the memory that a node has for requests and answers."""
+
+import shutil
+import socket
+import struct
+import subprocess
+
+import pytest
+
+from runner.api import kv
+from runner.cluster import Cluster, eventually
+from runner.fixtures import connect, each
+from runner.program import results
+
+MB = 1_000_000
+#: Below 16 MiB of rows, `memory.bytes_max` does not limit the buffers.
+ROWS = [[f"row/{n:02}", MB] for n in range(18)]
+DATA, HEADERS, SETTINGS = 0, 1, 4
+END_STREAM, END_HEADERS = 1, 4
+
+
+def frame(kind, flags, stream, payload):
+    return struct.pack(">IBBI", len(payload), kind, flags, stream)[1:] + payload
+
+
+def stopped_client(node, method, bodies, flags):
+    """A socket that has begun a call for each body, and reads nothing."""
+    fields = {":method": "POST", ":scheme": "http", ":path": f"/meridian.v1.Kv/{method}", ":authority": "node"}
+    fields |= {"content-type": "application/grpc", "grpc-timeout": "60S"}
+    head = "".join(f"\0{len(name):c}{name}{len(value):c}{value}" for name, value in fields.items()).encode()
+
+    connection = socket.create_connection(node.listens[0].split(":"))
+    connection.sendall(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + frame(SETTINGS, 0, 0, b""))
+    for number, body in enumerate(bodies):
+        stream = 2 * number + 1
+        connection.sendall(frame(HEADERS, END_HEADERS, stream, head) + frame(DATA, flags, stream, body))
+    return connection
+
+
+def logs(node, text):
+    eventually(lambda: text in (node.folder / "n0.log").read_text(), f"the node logs {text!r}")
+
+
+@pytest.fixture(scope="module")
+def small(tmp_path_factory, running):
+    with Cluster(tmp_path_factory.mktemp("small"), nodes=1, settings=["memory.bytes_max=48MiB"]) as node:
+        connect(running, node.addresses)
+        for key, size in ROWS:
+            running[0]("put", key=key, value="x", repeat=size)
+        yield node
+
+
+def test_large_puts_wait_for_the_memory_of_a_sender_that_has_stopped(small, running):
+    def test(program):
+        key = f"put/{program.language}"
+        assert program("put", key=key, value="x", repeat=MB, ifAbsent=True)["applied"]
+
+    eventually(lambda: small.metric('meridian_admission_limit{budget="request_bytes"}') < 50 * MB, "memory is scarce")
+    with stopped_client(small, "Put", [struct.pack(">BI", 0, MB)] * 50, 0):
+        eventually(lambda: small.metric('meridian_admission_used{budget="request_bytes"}') > 2 * MB, "it holds memory")
+        each(running, test)
+        logs(small, "has stopped in the middle of a request")
+
+
+def test_scans_and_large_gets_wait_for_the_memory_of_a_client_that_reads_nothing(small, running):
+    def test(program):
+        rows, row = results([program.send("scan", prefix="row/", sizes=True), program.send("get", key="row/00")])
+        assert (rows, len(row["value"])) == (ROWS, MB)
+
+    get = kv.GetRequest(key=b"row/00").SerializeToString()
+    with stopped_client(small, "Get", [struct.pack(">BI", 0, len(get)) + get] * 100, END_STREAM):
+        eventually(lambda: small.metric('meridian_admission_used{budget="answer_bytes"}') > 2 * MB, "it holds memory")
+        each(running, test)
+        logs(small, "reads no answers")
+
+
+def test_a_start_that_cannot_fit_says_so(tmp_path, monkeypatch):
+    """Plain files imitate a container of 16 MiB."""
+    (tmp_path / "cgroup").write_text("0::/")
+    (tmp_path / "mountinfo").write_text(f"2 1 0:2 / {tmp_path} ro - cgroup2 cgroup2 rw")
+    (tmp_path / "memory.max").write_text(str(16 << 20))
+    script = 'for file in cgroup mountinfo; do mount --bind "$0/$file" /proc/$$/$file; done; exec "$@"'
+    in_container = [shutil.which("unshare"), "-rm", "sh", "-ec", script, tmp_path]
+    popen = subprocess.Popen
+
+    with Cluster(tmp_path, nodes=1) as node:
+        node.load("default", [(key, "x" * size) for key, size in ROWS])
+        node.kill(0)
+        monkeypatch.setattr(subprocess, "Popen", lambda command, **options: popen(in_container + command, **options))
+        node.start(0)
+        logs(node, "not fit into memory")
