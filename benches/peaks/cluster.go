@@ -10,6 +10,8 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"regexp"
+	"slices"
 	"strconv"
 	"strings"
 	"sync/atomic"
@@ -21,6 +23,9 @@ const follower = 2
 
 // inContainer shows a program the files in the folder $0 as its control group.
 const inContainer = `mount --bind "$0/cgroup" /proc/$$/cgroup && mount --bind "$0/mountinfo" /proc/$$/mountinfo && exec "$@"`
+
+// socketSizes finds the received and the unsent bytes in a line of `ss`.
+var socketSizes = regexp.MustCompile(`skmem:\(r(\d+),.*,w(\d+),`)
 
 type cluster struct {
 	dir string
@@ -120,12 +125,24 @@ func (c *cluster) stop() {
 	}
 }
 
-// largestMiB returns the anonymous memory of the largest node. The kernel can reclaim mapped files, such as etcd's database.
-func (c *cluster) largestMiB() (most int) {
+// queuedKiB returns what the kernel holds in the sockets that each node has accepted. That counts for a container, too.
+func (c *cluster) queuedKiB() (queued [3]int) {
+	for line := range strings.Lines(string(must(exec.Command("ss", "-tmnOH", "src", "127.0.0.2").Output()))) {
+		index := slices.Index(slices.Concat(c.addresses, c.seconds), strings.Fields(line)[3])
+		if sizes := socketSizes.FindStringSubmatch(line); sizes != nil && index >= 0 {
+			queued[index%len(queued)] += (must(strconv.Atoi(sizes[1])) + must(strconv.Atoi(sizes[2]))) >> 10
+		}
+	}
+	return queued
+}
+
+// largestMiB returns the anonymous memory and the queues of the largest node. The kernel can reclaim mapped files, such as etcd's
+// database.
+func (c *cluster) largestMiB(queuedKiB [3]int) (most int) {
 	for index := range c.nodes {
 		status, _ := os.ReadFile(fmt.Sprintf("/proc/%d/status", c.nodes[index].Load().Process.Pid))
 		if _, rest, isRunning := strings.Cut(string(status), "RssAnon:"); isRunning {
-			most = max(most, must(strconv.Atoi(strings.Fields(rest)[0]))>>10)
+			most = max(most, (must(strconv.Atoi(strings.Fields(rest)[0]))+queuedKiB[index])>>10)
 		}
 	}
 	return most

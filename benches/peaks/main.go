@@ -4,7 +4,7 @@
 //	go -C benches/peaks run . -mib 256 -etcd
 //
 // Rows fill 55 % of each node's container. The container is imitated by plain files, so a node that exceeds it is measured and
-// not killed. That needs Linux and `unshare`. It prints one line for each load.
+// not killed. That needs Linux, `unshare` and `ss`. It prints one line for each load.
 package main
 
 import (
@@ -119,8 +119,12 @@ func measure(nodes *cluster, name string, loads ...load) {
 	var peak int
 	var sampler sync.WaitGroup
 	sampler.Go(func() {
-		for ; running.Load() > 0; time.Sleep(10 * time.Millisecond) {
-			peak = max(peak, nodes.largestMiB())
+		for running.Load() > 0 {
+			queued := nodes.queuedKiB()
+			for range 20 {
+				peak = max(peak, nodes.largestMiB(queued))
+				time.Sleep(10 * time.Millisecond)
+			}
 		}
 	})
 

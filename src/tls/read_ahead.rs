@@ -19,7 +19,7 @@ const BYTES_MAX: usize = 256 << 10;
 /// A socket with a buffer for what has arrived. Writes go to the socket directly.
 #[derive(Debug)]
 pub struct ReadAhead<S = net::Stream> {
-    stream: S,
+    pub(crate) stream: S,
     /// The bytes from `taken` to `filled` were not read yet.
     buffer: Vec<u8>,
     taken: usize,

@@ -20,6 +20,15 @@ pub enum Stream {
 }
 
 impl Stream {
+    /// The connection below the encryption.
+    #[must_use]
+    pub fn socket(&self) -> &net::Stream {
+        match self {
+            Self::Plain(stream) => stream,
+            Self::Tls(stream) => &stream.get_ref().0.stream,
+        }
+    }
+
     /// The certificate that the other end has shown, in DER. The handshake has checked it.
     #[must_use]
     pub fn peer_certificate(&self) -> Option<&[u8]> {

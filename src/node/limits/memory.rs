@@ -90,8 +90,8 @@ struct State {
     history_at_rest: u64,
     /// When the buffers of clients were as large as the reading says.
     buffers_at: Instant,
-    /// When a node was last seen to catch up.
-    transfers_at: Option<Instant>,
+    /// When clients last waited, or a node was last seen to catch up.
+    strained_at: Option<Instant>,
     /// Counts the writes that were unanswered at the last reading, or were admitted since.
     own: Allowance,
     others: BTreeMap<NodeId, Allowance>,
@@ -134,7 +134,7 @@ impl MemoryGuard {
             uses: MemoryUse::default(),
             history_at_rest: 0,
             buffers_at: Instant::now(),
-            transfers_at: None,
+            strained_at: None,
             own: Allowance::of(u64::MAX),
             others: BTreeMap::new(),
         }))
@@ -175,12 +175,12 @@ impl MemoryGuard {
         }
     }
 
-    /// Takes whether any node catches up, and whether this one does, for the next reading.
-    pub(crate) fn note_transfers(&self, is_any: bool, is_catching_up: bool) {
+    /// Takes whether clients wait or any node catches up, and whether this one does, for the next reading.
+    pub(crate) fn note_strain(&self, is_strained: bool, is_catching_up: bool) {
         let mut state = self.0.lock();
         state.reading.is_catching_up = is_catching_up;
-        state.transfers_at = is_any.then(Instant::now).or(state.transfers_at);
-        state.reading.has_transfers = state.transfers_at.is_some_and(|at| at.elapsed() < RETURNED_AFTER);
+        state.strained_at = is_strained.then(Instant::now).or(state.strained_at);
+        state.reading.is_strained = state.strained_at.is_some_and(|at| at.elapsed() < RETURNED_AFTER);
     }
 
     /// What the buffers of clients can share.
@@ -385,7 +385,7 @@ mod tests {
     async fn a_full_member_that_catches_up_stops_no_writes_until_it_is_far_above_its_limit() {
         let (guard, _) = guard();
         let stops = [(true, 260), (true, 288), (false, 260)].map(|(is_catching_up, stored_mib)| {
-            guard.note_transfers(true, is_catching_up);
+            guard.note_strain(true, is_catching_up);
             guard.measure(MemoryUse::default(), stored_mib * MIB, 0, 0);
             guard.stops_others()
         });

@@ -69,8 +69,8 @@ pub(super) struct Reading {
     pub(super) resident: Option<u64>,
     /// The part of them that requests and answers take, or have just freed.
     pub(super) buffers: u64,
-    /// Whether this node or a partner catches up, or has just done so.
-    pub(super) has_transfers: bool,
+    /// Whether clients wait for memory, or this node or a partner catches up, or that has just ended.
+    pub(super) is_strained: bool,
     /// Whether some of this node's replicas are members of their groups, and still lack rows.
     pub(super) is_catching_up: bool,
     /// Bytes of files on tmpfs. The kernel counts them for its limit.
@@ -184,7 +184,7 @@ impl Rule {
         let spare = (ceiling.full - ceiling.full / GAP_PART).saturating_sub(lasting).max(below_ceiling);
         let unused_reserve = ceiling.top.saturating_sub(lasting).clamp(reserve / SURE_RESERVE_PART, reserve);
         let free = FreeMemory { spare, reserve: unused_reserve };
-        let is_peak = reading.has_transfers || reading.buffers >= reserve / PEAK_PART;
+        let is_peak = reading.is_strained || reading.buffers >= reserve / PEAK_PART;
         let open = Verdict { free, is_peak, ..Verdict::default() };
 
         if below_ceiling > 0 {
@@ -339,7 +339,7 @@ mod tests {
     #[test]
     fn a_peak_above_the_ceiling_stops_writes_only_when_rows_have_grown() {
         let crowd = Reading { buffers: 5 * MIB, ..reading(140, 235) };
-        let transfer = Reading { has_transfers: true, ..reading(140, 235) };
+        let transfer = Reading { is_strained: true, ..reading(140, 235) };
         for peak in [crowd, transfer] {
             let mut rule = Rule::default();
             let states = [(0, 140), (60, 142), (61, 144), (64, 144)].map(|(second, stored_mib)| {
@@ -354,7 +354,7 @@ mod tests {
     fn a_node_that_catches_up_takes_writes_until_its_reserve_is_nearly_used() {
         let mut rule = Rule::default();
         let verdicts = [(140, 216), (170, 240), (170, 252)].map(|(stored_mib, resident_mib)| {
-            let reading = Reading { has_transfers: true, is_catching_up: true, ..reading(stored_mib, resident_mib) };
+            let reading = Reading { is_strained: true, is_catching_up: true, ..reading(stored_mib, resident_mib) };
             rule.judge(&bounds(204, 256, true), &reading, Duration::ZERO)
         });
         assert_eq!(verdicts.map(state), [Open, Open, Short]);

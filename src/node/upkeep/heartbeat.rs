@@ -70,7 +70,7 @@ pub(crate) async fn run(node: Weak<Node>) {
         let map = this.routing.map();
         partners.follow(&this, &map);
         let examined = census.take(&this, map.version());
-        this.admission.memory.note_transfers(has_transfers(&this, &partners.nodes), loading.is_catching_up(&this));
+        this.admission.memory.note_strain(is_strained(&this, &partners.nodes), loading.is_catching_up(&this));
         memory.look(&this, &census, &examined);
         retention::release_unused(&examined);
         retention::follow_settings(&map, &examined);
@@ -116,10 +116,12 @@ pub(crate) async fn run(node: Weak<Node>) {
     }
 }
 
-/// Whether this node or one of its partners catches up.
-fn has_transfers<'a>(node: &Node, partners: impl IntoIterator<Item = &'a NodeId>) -> bool {
+/// Whether clients wait for memory, or this node or one of its partners catches up.
+fn is_strained<'a>(node: &Node, partners: impl IntoIterator<Item = &'a NodeId>) -> bool {
     let is_here = node.replicas.raft.incoming().running > 0 || !node.loading.catching_up.lock().is_empty();
-    is_here || partners.into_iter().any(|other| node.liveness.is_alive(*other) && is_absent(node, *other))
+    // Under a crowd, the budgets can shrink so far that their bytes alone look harmless.
+    let has_crowd = node.request_budget().is_exhausted() || !node.response_budget().has_room();
+    has_crowd || is_here || partners.into_iter().any(|other| node.liveness.is_alive(*other) && is_absent(node, *other))
 }
 
 /// Whether another node is out of contact, or still loads or receives its replicas.

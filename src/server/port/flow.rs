@@ -16,7 +16,7 @@ use std::{
     task::{Context, Poll, ready},
     time::Duration,
 };
-use tokio::time::{Sleep, sleep};
+use tokio::time::{Instant, Sleep, sleep};
 
 /// Shorter messages reserve nothing, and so never wait.
 pub(crate) const RESERVED_BYTES_MIN: usize = 64 << 10;
@@ -32,6 +32,12 @@ const CHECK_NODE_EVERY: Duration = Duration::from_millis(500);
 /// HTTP/2 would otherwise read a whole window first.
 const BURST_BYTES: usize = 16 << 10;
 const BURST_PAUSE: Duration = Duration::from_millis(1);
+/// The kernel keeps what a waiting client sends, and counts that for the container. Linux doubles these sizes of the receive buffer.
+const NARROW_SOCKET_BYTES: usize = 64 << 10;
+/// A buffer whose size was set no longer grows by itself. `net.core.rmem_max` limits this one.
+const WIDE_SOCKET_BYTES: usize = 4 << 20;
+/// For how long the buffer stays narrow after a wait.
+const NARROW_FOR: Duration = Duration::from_secs(30);
 
 /// The memory that one connection holds, and its progress.
 #[derive(Debug, Default)]
@@ -138,6 +144,8 @@ pub(super) struct Valve {
     flow: Arc<Flow>,
     burst_bytes: usize,
     pause: Option<Pin<Box<Sleep>>>,
+    /// When the connection last waited for memory, while its receive buffer is narrow.
+    waited_at: Option<Instant>,
 }
 
 impl Valve {
@@ -164,6 +172,15 @@ impl Valve {
         requests.poll_may_read(cx)
     }
 
+    /// The new size of the socket's receive buffer, if that has to change.
+    #[inline]
+    pub(super) fn socket_bytes(&mut self) -> Option<usize> {
+        if self.flow.waits_for_memory() {
+            return self.waited_at.replace(Instant::now()).is_none().then_some(NARROW_SOCKET_BYTES);
+        }
+        self.waited_at.take_if(|at| at.elapsed() >= NARROW_FOR).map(|_| WIDE_SOCKET_BYTES)
+    }
+
     #[inline]
     pub(super) fn count_read(&mut self, bytes: usize) {
         self.burst_bytes += bytes;
@@ -175,5 +192,28 @@ impl Valve {
     pub(super) fn count_written(&self, bytes: usize) -> usize {
         self.flow.written_bytes.fetch_add(bytes, Relaxed);
         bytes
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use meridian_node::RequestBudget;
+
+    #[tokio::test(start_paused = true)]
+    async fn the_receive_buffer_is_narrow_from_a_wait_until_long_after_it() {
+        let budget = RequestBudget::new(1);
+        let mut valve = Valve::default();
+        valve.flow.budgets.set((budget.account(), ResponseBudget::new(1))).unwrap();
+        let other = budget.account().reserve(1).unwrap();
+        assert_eq!(valve.socket_bytes(), None);
+
+        let _waiting = valve.flow.reserve(RESERVED_BYTES_MIN).unwrap();
+        assert_eq!([valve.socket_bytes(), valve.socket_bytes()], [Some(NARROW_SOCKET_BYTES), None]);
+        drop(other);
+        assert_eq!(valve.socket_bytes(), None);
+
+        sleep(NARROW_FOR).await;
+        assert_eq!([valve.socket_bytes(), valve.socket_bytes()], [Some(WIDE_SOCKET_BYTES), None]);
     }
 }

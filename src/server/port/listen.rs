@@ -244,10 +244,16 @@ impl<S> Connection<S> {
     }
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for Connection<S> {
+impl AsyncRead for Connection<Stream> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         self.check(cx)?;
         let this = &mut *self;
+        if let Some(bytes) = this.valve.socket_bytes()
+            && let net::Stream::Tcp(socket) = this.stream.get_ref().socket()
+        {
+            let _only_saves_memory = socket2::SockRef::from(socket).set_recv_buffer_size(bytes);
+        }
+
         let is_unknown = this.newcomer.as_ref().is_some_and(|newcomer| newcomer.poll_may_read(cx).is_pending());
         if is_unknown || this.valve.poll_may_read(cx).is_pending() {
             this.stream.nothing_to_read(cx)?;

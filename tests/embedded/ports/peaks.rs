@@ -340,3 +340,15 @@ async fn a_large_row_of_another_node_waits_for_memory_and_a_small_one_does_not()
     drop(held);
     assert_eq!(large.await.unwrap().unwrap().into_inner().row.unwrap().value.len(), MB);
 }
+
+#[tokio::test(start_paused = true)]
+async fn small_writes_go_on_while_a_waiting_crowd_keeps_the_process_above_its_ceiling() {
+    let _time = virtual_time();
+    let (cluster, node) = crowded().await;
+    let puts = join_all((0..3).map(|_| BegunPut::new(&cluster))).await;
+    meridian::env::spawn(join_all(puts.into_iter().map(|put| put.finish(20))));
+    node.measure_process(Meter { read: Arc::new(|| Some(110 * MIB)), read_files: None, is_alone: true });
+
+    sleep(10 * SECOND).await;
+    serves_modest_clients(&cluster).await;
+}

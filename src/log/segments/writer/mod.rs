@@ -38,6 +38,8 @@ use tokio::time::Instant;
 /// When the log has not been written to for this long, the writer compacts it, or makes or removes spare files. A job that arrives meanwhile waits
 /// until the current step is done.
 const IDLE: Duration = Duration::from_millis(10);
+/// The buffer of frames never shrinks below this.
+const FRAME_BYTES_KEPT: usize = 1 << 20;
 
 /// The values of the node. The writer changes them, and other threads read them.
 pub(super) type Meta = Arc<Mutex<BTreeMap<String, SmallValue>>>;
@@ -63,6 +65,8 @@ pub(super) struct Writer {
     on_fatal: fn(&io::Error),
     control: Option<Arc<Control>>,
     failed: bool,
+    /// The size of the largest frame, which fades with each smaller one.
+    recent_frame_bytes: usize,
 }
 
 /// What to do for a job after the frame is written.
@@ -97,6 +101,7 @@ impl Writer {
             on_fatal: options.on_fatal,
             control: options.control,
             failed: false,
+            recent_frame_bytes: 0,
         };
         writer.note_written();
         writer
@@ -340,8 +345,14 @@ impl Writer {
             }
         }
         self.number += 1;
-        self.frame.shrink_to(SYNC_BYTES_MAX);
+        self.recent_frame_bytes = self.frame.len().max(self.recent_frame_bytes / 16 * 15);
         frame::begin(&mut self.frame);
+        // One burst would otherwise cost its memory for ever.
+        let kept = (2 * self.recent_frame_bytes).clamp(FRAME_BYTES_KEPT, SYNC_BYTES_MAX);
+        if self.frame.capacity() > SYNC_BYTES_MAX.min(2 * kept) {
+            self.frame.shrink_to(kept);
+        }
+
         self.note_written();
         Ok(())
     }
