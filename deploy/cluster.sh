@@ -141,12 +141,12 @@ stop_removed() {
 # The start time of a process, which distinguishes it from a later process with the same pid. Prints nothing if it has ended.
 began() {
   if [ -d /proc/self ]; then
-    local line fields
+    local line fields LC_ALL=C # the name of the program can end in the middle of a letter
     { read -r line <"/proc/$1/stat"; } 2>/dev/null || return 0
     read -r -a fields <<<"${line##*) }"
     [ "${fields[0]}" = Z ] || printf '%s\n' "${fields[19]}"
-  else
-    ps -o lstart= -p "$1" 2>/dev/null || true
+  elif ! ps -o lstart= -p "$1" 2>/dev/null && kill -0 "$1" 2>/dev/null; then
+    echo unknown # ps needs /proc too, or is missing
   fi
 }
 
@@ -383,7 +383,7 @@ up() {
   await_health
   stop_removed
   say "healthy: $(members | wc -l | tr -d ' ') nodes, $REPLICAS replicas. Try:"
-  printf '%s\n' "$BIN --endpoints $(addresses) kv put hello world && $BIN --endpoints $(addresses) kv get hello"
+  printf '%q --endpoints %s kv put hello world && %q --endpoints %s kv get hello\n' "$BIN" "$(addresses)" "$BIN" "$(addresses)"
   show_warnings
 }
 

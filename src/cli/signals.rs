@@ -45,7 +45,7 @@ pub(super) fn exit_code(signal: i32) -> u8 {
 /// Whether this process was started with `nohup`. Listening would undo that.
 #[cfg(target_os = "linux")]
 fn ignores_hangup() -> bool {
-    std::fs::read_to_string("/proc/self/status").is_ok_and(|status| is_ignored(&status, Signal::HUP))
+    std::fs::read("/proc/self/status").is_ok_and(|status| is_ignored(&String::from_utf8_lossy(&status), Signal::HUP))
 }
 
 /// Other systems do not tell. Without a listener, SIGHUP ends a process that was started without `nohup`.

@@ -233,14 +233,19 @@ impl Node {
     /// How many lines of the log, since the first start, contain this text.
     #[must_use]
     pub fn count_log_lines(&self, text: &str) -> u64 {
-        let log = fs::read_to_string(&self.log).unwrap_or_default();
+        let log = self.log_text();
         log.lines().filter(|line| line.contains(text)).count() as u64
+    }
+
+    /// A kill can cut a line in the middle of a letter.
+    fn log_text(&self) -> String {
+        String::from_utf8_lossy(&fs::read(&self.log).unwrap_or_default()).into_owned()
     }
 
     /// The last lines of the log.
     #[must_use]
     pub fn last_lines(&self, count: usize) -> String {
-        let text = fs::read_to_string(&self.log).unwrap_or_default();
+        let text = self.log_text();
         let lines: Vec<&str> = text.lines().collect();
         lines[lines.len().saturating_sub(count)..].join("\n")
     }

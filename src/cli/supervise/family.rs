@@ -26,13 +26,20 @@ const KILL_MAX: Duration = Duration::from_secs(5);
 pub(crate) struct Family {
     /// Arrives when a child has ended.
     ended: unix::Signal,
+    /// A child that has not been waited for. It gets its signals even if processes cannot be listed.
+    known: Option<Pid>,
 }
 
 impl Family {
     /// Begins to adopt descendants.
     pub(crate) fn new() -> io::Result<Self> {
         adopt(true)?;
-        Ok(Self { ended: signal(SignalKind::child())? })
+        Ok(Self { ended: signal(SignalKind::child())?, known: None })
+    }
+
+    /// Takes the id of a child that was just started.
+    pub(crate) const fn note_child(&mut self, child: Pid) {
+        self.known = Some(child);
     }
 
     /// Waits until a child may have ended.
@@ -44,7 +51,10 @@ impl Family {
     pub(crate) fn reap(&mut self, mut each: impl FnMut(Pid, WaitStatus)) -> io::Result<bool> {
         loop {
             match wait(WaitOptions::NOHANG) {
-                Ok(Some((child, status))) => each(child, status),
+                Ok(Some((child, status))) => {
+                    self.known.take_if(|known| *known == child);
+                    each(child, status);
+                }
                 Ok(None) => return Ok(true),
                 Err(Errno::CHILD) => return Ok(false),
                 Err(Errno::INTR) => {}
@@ -60,9 +70,9 @@ impl Family {
         late: impl Future<Output = ()>,
         mut each: impl FnMut(Pid, WaitStatus),
     ) -> io::Result<bool> {
-        send_all(Signal::TERM);
+        send_all(self.known, Signal::TERM);
         // A stopped process gets no other signal before this one.
-        send_all(Signal::CONT);
+        send_all(self.known, Signal::CONT);
         let mut late = pin!(late);
         loop {
             if !self.reap(&mut each)? {
@@ -75,7 +85,7 @@ impl Family {
         }
         let began = Instant::now();
         while began.elapsed() < KILL_MAX {
-            send_all(Signal::KILL);
+            send_all(self.known, Signal::KILL);
             let _ended = timeout(KILL_EVERY, self.changed()).await;
             if !self.reap(&mut each)? {
                 return Ok(true);
@@ -103,10 +113,12 @@ fn adopt(_adopts: bool) -> io::Result<()> {
     Ok(())
 }
 
-fn send_all(signal: Signal) {
-    for pid in descendants(getpid().as_raw_nonzero().get(), &processes()) {
+fn send_all(known: Option<Pid>, signal: Signal) {
+    let listed = descendants(getpid().as_raw_nonzero().get(), &processes());
+    let others = listed.into_iter().filter_map(Pid::from_raw).filter(|pid| Some(*pid) != known);
+    for pid in known.into_iter().chain(others) {
         // It may have ended just now.
-        let _ended = Pid::from_raw(pid).map(|pid| kill_process(pid, signal));
+        let _ended = kill_process(pid, signal);
     }
 }
 
@@ -130,7 +142,9 @@ fn processes() -> BTreeMap<i32, i32> {
     let process = |folder: io::Result<std::fs::DirEntry>| {
         let folder = folder.ok()?;
         let pid = folder.file_name().to_str()?.parse().ok()?;
-        Some((pid, parent_of(&std::fs::read_to_string(folder.path().join("stat")).ok()?)?))
+        // Linux keeps 15 bytes of a program's name, even if that splits a letter.
+        let stat = std::fs::read(folder.path().join("stat")).ok()?;
+        Some((pid, parent_of(&String::from_utf8_lossy(&stat))?))
     };
     folders.filter_map(process).collect()
 }

@@ -115,6 +115,8 @@ impl Keeper {
     }
 
     async fn wait(&mut self, command: Pid, lease: &Lease, lost: impl Future<Output = Failure>) -> Result<(), Failure> {
+        self.family.note_child(command);
+
         let ttl = lease.ttl();
         let killed = (ttl / KILLED_PART).min(KILLED_MAX);
         let ending = (ttl / ENDING_PART).min(END_MAX);

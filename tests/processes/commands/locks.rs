@@ -120,6 +120,19 @@ async fn the_command_ends_while_the_lease_still_lasts_if_the_cluster_cannot_be_r
 }
 
 #[tokio::test]
+async fn programs_end_although_linux_cuts_their_names_in_the_middle_of_a_letter() {
+    let fleet = Fleet::start(1, &[]).await;
+    let script =
+        format!("ln -s /bin/sh ${{PIDS}}-abschlussübersicht; ${{PIDS}}-abschlussübersicht -c '{TWO_PROCESSES}' & wait");
+    let mut holder = Holder::start(&fleet, &[], &script).await;
+    assert!(fs::read_to_string(format!("/proc/{}/comm", holder.working[1].as_raw_nonzero())).is_err());
+
+    fleet.ok(&["kv", "del", "job"]);
+    assert_eq!(ended(&mut holder.lock).await.code(), Some(4));
+    assert!(!holder.works());
+}
+
+#[tokio::test]
 async fn what_a_command_leaves_in_the_background_goes_on() {
     let fleet = Fleet::start(1, &[]).await;
     let script = "sleep 1000 >/dev/null 2>&1 & echo $! >$PIDS.new; mv $PIDS.new $PIDS";
