@@ -36,4 +36,8 @@ fn a_dropped_keyspace_is_deleted_and_the_live_one_stays() {
     assert_eq!(cluster.error(&format!("keyspace drop a --dropped {at}")).0, 3, "there is none left");
     assert_eq!(cluster.ok(&format!("keyspace list --dropped -o plain {at}")), "b\n");
     assert_eq!(cluster.ok("kv get k --keyspace a --raw"), "live");
+
+    cluster.ok(&format!("keyspace create b {at}"));
+    let (code, said) = cluster.error(&format!("keyspace drop b --now {at}"));
+    assert!(code == 0 && said.contains("all rows of the keyspace b that was dropped earlier"), "{said}");
 }

@@ -242,9 +242,11 @@ async fn drop(
     output: &mut Output,
 ) -> Result<(), Failure> {
     let (remote, name, now) = (Remote::connect(options).await?, request.name.clone(), request.now);
+    let earlier = if now { earlier_drops(&remote, &name).await } else { None };
     if !yes && can_ask() {
-        confirm_drop(&request, &remote, options).await?;
+        confirm_drop(&request, earlier.as_deref(), &remote, options).await?;
     }
+
     let v1::DropKeyspaceReply { dropped, kept_until_unix_ms } = remote.drop_keyspace(request).await?;
     let kept_until = (kept_until_unix_ms > 0).then(|| utc_text(kept_until_unix_ms));
     match output.format {
@@ -262,14 +264,21 @@ async fn drop(
         }
         Format::Table | Format::Plain => {}
     }
+    if let Some(earlier) = earlier.filter(|_| dropped) {
+        output.flush()?;
+        print_message(&format!("deleted for good: {earlier}"));
+    }
     if dropped { Ok(()) } else { Err(Failure::NotFound(format!("not found: keyspace {name}"))) }
 }
 
 /// Deletes the dropped keyspaces that had this name.
 async fn purge(name: &str, yes: bool, options: &Options, output: &mut Output) -> Result<(), Failure> {
     let remote = Remote::connect(options).await?;
-    if !yes && can_ask() && has_dropped(&remote, name).await {
-        confirm(&format!("this deletes the dropped keyspaces named {name} for good")).await?;
+    if !yes
+        && can_ask()
+        && let Some(earlier) = earlier_drops(&remote, name).await
+    {
+        confirm(&format!("this deletes {earlier} for good")).await?;
     }
     let purged = remote.client().admin().purge_keyspace(name).await?;
     match output.format {
@@ -281,10 +290,15 @@ async fn purge(name: &str, yes: bool, options: &Options, output: &mut Output) ->
     if purged > 0 { Ok(()) } else { Err(Failure::NotFound(format!("not found: dropped keyspace {name}"))) }
 }
 
-/// Whether there may be a dropped keyspace with this name.
-async fn has_dropped(remote: &Remote, name: &str) -> bool {
+/// Names the dropped keyspaces that had this name. `None`: there is none.
+async fn earlier_drops(remote: &Remote, name: &str) -> Option<String> {
     let is_named = |one: &v1::DroppedKeyspace| one.keyspace.as_ref().is_some_and(|keyspace| keyspace.name == name);
-    remote.client().admin().dropped_keyspaces().await.map_or(true, |all| all.iter().any(is_named))
+    match remote.client().admin().dropped_keyspaces().await.map(|all| all.into_iter().filter(is_named).count()) {
+        Ok(0) => None,
+        Ok(1) => Some(format!("all rows of the keyspace {name} that was dropped earlier")),
+        Ok(count) => Some(format!("all rows of the {count} keyspaces named {name} that were dropped earlier")),
+        Err(_) => Some(format!("all rows of any keyspace named {name} that was dropped earlier")),
+    }
 }
 
 async fn restore(name: &str, new_name: &str, options: &Options, output: &mut Output) -> Result<(), Failure> {
@@ -314,26 +328,32 @@ async fn list_dropped(options: &Options, output: &mut Output) -> Result<(), Fail
     }
 }
 
-/// Says how many rows the keyspace has, and asks whether to drop it.
-async fn confirm_drop(request: &v1::DropKeyspaceRequest, remote: &Remote, options: &Options) -> Result<(), Failure> {
+/// Says how many rows the keyspace has, and asks whether to drop it. `earlier` names the dropped keyspaces that go with it.
+async fn confirm_drop(
+    request: &v1::DropKeyspaceRequest,
+    earlier: Option<&str>,
+    remote: &Remote,
+    options: &Options,
+) -> Result<(), Failure> {
     let name = &request.name;
-    let counted = count_rows(remote, name, None, options).await;
-    let is_live = !counted.as_ref().is_err_and(|error| error.reason == Reason::KeyspaceUnknown);
-    if request.now && is_live && has_dropped(remote, name).await {
-        print_message(&format!(
-            "{name} is in use; `meridian keyspace drop {name} --dropped` deletes only the dropped one"
-        ));
-    }
-    let rows = match counted {
-        Ok(rows) => format!("with {}", rows_text(rows)),
-        Err(error) if error.reason == Reason::KeyspaceUnknown && request.now => {
-            "if it can still be restored".to_owned()
+    let rows = match (count_rows(remote, name, None, options).await, earlier) {
+        (Ok(rows), _) => rows_text(rows),
+        (Err(error), None) if error.reason == Reason::KeyspaceUnknown => return Ok(()),
+        (Err(error), Some(earlier)) if error.reason == Reason::KeyspaceUnknown => {
+            return confirm(&format!("this deletes {earlier} for good")).await;
         }
-        Err(error) if error.reason == Reason::KeyspaceUnknown => return Ok(()),
         // A keyspace that has lost its quorum can be dropped, too.
-        Err(error) => format!("with all its rows, which cannot be counted now ({})", error.kind().as_str()),
+        (Err(error), _) => format!("all its rows, which cannot be counted now ({})", error.kind().as_str()),
     };
-    confirm(&format!("this drops keyspace {name} {rows}{}", if request.now { ", for good" } else { "" })).await
+
+    let mut question = format!("this drops keyspace {name} with {rows}{}", if request.now { ", for good" } else { "" });
+    if let Some(earlier) = earlier {
+        print_message(&format!(
+            "to keep the dropped rows, first run `meridian keyspace restore {name} --as NAME`; to delete only them, use --dropped"
+        ));
+        question += &format!(", and also deletes {earlier}");
+    }
+    confirm(&question).await
 }
 
 async fn create(args: &Create, options: &Options, output: &mut Output) -> Result<(), Failure> {
