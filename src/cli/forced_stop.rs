@@ -2,11 +2,28 @@
 //! write is lost.
 
 use meridian_telemetry as telemetry;
-use std::{io, thread, time::Duration};
+use std::{
+    io,
+    sync::atomic::{AtomicBool, Ordering},
+    thread,
+    time::Duration,
+};
 use tokio::signal::unix::{SignalKind, signal};
 
 /// Most time from the signal to the end of the process. The hand-over and the last answers take up to 9 s.
 const STOP_MAX: Duration = Duration::from_secs(15);
+/// A start that ends within this time after the signal is followed by an orderly stop.
+const START_MAX: Duration = Duration::from_secs(1);
+
+static IS_STARTING: AtomicBool = AtomicBool::new(false);
+
+/// Runs the start of a node, which a signal may interrupt. The node has accepted no request by then.
+pub(crate) async fn interruptible<T>(start: impl Future<Output = T>) -> T {
+    IS_STARTING.store(true, Ordering::Relaxed);
+    let started = start.await;
+    IS_STARTING.store(false, Ordering::Relaxed);
+    started
+}
 
 /// Ends the process [`STOP_MAX`] after SIGTERM or Ctrl-C. This has its own thread and runtime, because a hung disk can block
 /// all threads of the node.
@@ -23,7 +40,15 @@ pub(crate) fn arm() -> io::Result<()> {
                 _ = interrupt.recv() => {}
             }
         });
-        thread::sleep(STOP_MAX);
+
+        thread::sleep(START_MAX);
+        if IS_STARTING.load(Ordering::Relaxed) {
+            tracing::info!("the start is interrupted");
+            telemetry::flush_logs();
+            std::process::exit(0);
+        }
+
+        thread::sleep(STOP_MAX - START_MAX);
         exit("it has not stopped in time");
     };
     thread::Builder::new().name("forced-stop".into()).spawn(watch).map(drop)

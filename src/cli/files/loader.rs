@@ -337,7 +337,7 @@ impl Loader {
                         self.totals.clock_ahead_ms.get_or_insert_with(|| ahead_ms(SystemClock.wall_ms(), version));
                     }
                     self.unwritten_keys.remove(&row.key);
-                    self.totals.rows += 1;
+                    self.totals.rows += 1 + row.replaced;
                     self.totals.bytes += (row.key.len() + row.value.len()) as u64;
                 }
                 Err(error) => {

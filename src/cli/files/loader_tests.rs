@@ -74,7 +74,7 @@ fn file(count: u64, repeat: u64) -> mpsc::Receiver<Input> {
         if batch.is_full_for(0) {
             to.try_send(Input::Rows(std::mem::take(&mut batch).into_rows(), line)).unwrap();
         }
-        batch.push(Row { key: key(line, repeat), value: line.to_string().into(), line, expires: None });
+        batch.push(Row { key: key(line, repeat), value: line.to_string().into(), line, ..Row::default() });
     }
     to.try_send(Input::Rows(batch.into_rows(), count + 1)).unwrap();
     to.try_send(Input::End).unwrap();
@@ -214,7 +214,7 @@ async fn a_row_that_makes_its_whole_batch_fail_is_found() {
 async fn a_bad_line_ends_a_load_after_the_rows_before_it() {
     let cluster = cluster(|_, _| None);
     let (to, mut rows) = mpsc::channel(10);
-    let row = Row { key: "a".into(), value: "1".into(), line: 1, expires: None };
+    let row = Row { key: "a".into(), value: "1".into(), line: 1, ..Row::default() };
     let error = LineError { line: 3, message: "no tab".to_owned() };
     to.try_send(Input::Rows(vec![row], 2)).unwrap();
     to.try_send(Input::Error(error.clone())).unwrap();
@@ -227,7 +227,7 @@ async fn a_bad_line_ends_a_load_after_the_rows_before_it() {
 async fn a_file_that_was_not_read_to_its_end_is_an_error() {
     let cluster = cluster(|_, _| None);
     let (to, mut rows) = mpsc::channel(10);
-    to.try_send(Input::Rows(vec![Row { key: "a".into(), value: "1".into(), line: 1, expires: None }], 2)).unwrap();
+    to.try_send(Input::Rows(vec![Row { key: "a".into(), value: "1".into(), line: 1, ..Row::default() }], 2)).unwrap();
     drop(to);
     let ended = loader(&cluster, 1).run(&mut rows, &mut stream::pending()).await;
     assert!(matches!(ended, Err((StopReason::LineError(_), 2))), "{ended:?}");

@@ -20,6 +20,8 @@ pub struct Row {
     pub expires: Option<u64>,
     /// Number of its line in the file, from 1.
     pub line: u64,
+    /// How many earlier rows of its batch it stands for. They count as loaded with it.
+    pub replaced: u64,
 }
 
 /// Rows for one request, each key once.
@@ -41,6 +43,7 @@ impl Batch {
         match self.rows.binary_search_by(|other| other.key.cmp(&row.key)) {
             Ok(same) => {
                 let old = std::mem::replace(&mut self.rows[same], row);
+                self.rows[same].replaced += old.replaced + 1;
                 self.bytes -= old.key.len() + old.value.len();
             }
             Err(place) => self.rows.insert(place, row),
@@ -72,7 +75,7 @@ mod tests {
     use meridian_base::key::integer_key;
 
     fn push(batch: &mut Batch, key: impl Into<Bytes>, value: impl Into<Bytes>, line: u64) {
-        batch.push(Row { key: key.into(), value: value.into(), line, expires: None });
+        batch.push(Row { key: key.into(), value: value.into(), line, ..Row::default() });
     }
 
     #[test]
@@ -81,7 +84,10 @@ mod tests {
         push(&mut batch, "k", "first", 1);
         push(&mut batch, "k", "second", 2);
         assert_eq!(batch.bytes, 1 + 6);
-        assert_eq!(batch.into_rows(), [Row { key: "k".into(), value: "second".into(), line: 2, expires: None }]);
+        assert_eq!(
+            batch.into_rows(),
+            [Row { key: "k".into(), value: "second".into(), line: 2, replaced: 1, ..Row::default() }]
+        );
     }
 
     #[test]

@@ -36,7 +36,7 @@ async fn a_node_that_reads_its_log_says_so_everywhere_and_is_not_replaced() {
     shows(r#""stage":"log""#, || said("cluster status -o json")).await;
     shows("is being started", || said(&format!("node replace {} --dry-run", fleet.address(2)))).await;
 
-    fleet.kill([2]);
+    assert!(fleet.terminate(2).await.success());
     shows("out of contact", || run(&fleet, "cluster doctor").unwrap_or_else(|refusal| refusal)).await;
     fs::remove_file(&path).unwrap();
     fs::write(&path, owner).unwrap();

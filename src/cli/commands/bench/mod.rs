@@ -329,7 +329,7 @@ impl Workload {
     async fn send_keys(&self, to: mpsc::Sender<Input>) {
         let mut batch = Batch::default();
         for line in 1..=self.load.keys {
-            let row = Row { key: self.key(line - 1), value: self.value.clone(), line, expires: None };
+            let row = Row { key: self.key(line - 1), value: self.value.clone(), line, ..Row::default() };
             if batch.is_full_for(row.key.len() + row.value.len()) {
                 let full = std::mem::take(&mut batch).into_rows();
                 if to.send(Input::Rows(full, line)).await.is_err() {

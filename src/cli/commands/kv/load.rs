@@ -168,7 +168,7 @@ impl RowBatcher {
             if unsent.rows.is_full_for(parsed.key.len() + parsed.value.len()) && !unsent.send(line, to) {
                 return Ok(()); // the load has ended
             }
-            unsent.rows.push(Row { key: parsed.key, value: parsed.value, expires, line });
+            unsent.rows.push(Row { key: parsed.key, value: parsed.value, expires, line, replaced: 0 });
         }
     }
 }
@@ -424,7 +424,7 @@ mod tests {
         let message = |reason| ended_early(reason, 4_001, "rows.tsv", totals, keys).to_string();
         let wrong = message(StopReason::LineError(LineError { line: 4_001, message: "no tab".to_owned() }));
         assert!(wrong.contains("rows.tsv, line 4001: no tab") && wrong.contains("--from-line 4001"), "{wrong}");
-        let row = Row { key: integer_key(7), value: "v".into(), line: 4_001, expires: None };
+        let row = Row { key: integer_key(7), value: "v".into(), line: 4_001, ..Row::default() };
         let refused = message(StopReason::Refused(Box::new(Error::new(Reason::ValueTooLarge, "too large")), Some(row)));
         for part in ["file: rows.tsv", "line: 4001", "key: 7", "5,000 rows", "or skip it with --from-line 4002"] {
             assert!(refused.contains(part), "{refused}");

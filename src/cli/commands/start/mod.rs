@@ -187,7 +187,7 @@ pub async fn run(mut args: Start, output: &mut Output) -> Result<(), Failure> {
         traces::install(endpoint, config.otlp_share, instance)
             .map_err(|error| Failure::Usage(format!("error: otlp.endpoint: {error}")))?;
     }
-    let mut node = server::start(config).await?;
+    let mut node = forced_stop::interruptible(server::start(config)).await?;
     let etcd: String = node.etcd_ports().iter().map(|port| format!(", etcd's API on {port}")).collect();
     announce(&format!("listening on {}, http on {}{etcd}\n", node.address(), node.http_address()));
     if let Some(warning) = crate::profile::warning() {
