@@ -23,6 +23,7 @@
 pub mod names;
 pub mod net;
 pub mod race;
+pub mod storage;
 mod stripes;
 mod virtual_time;
 

@@ -1,19 +1,19 @@
 //! Stored bytes that have changed: how errors tell of them, and what a running log knows of its own.
 
 use meridian_base::key::{PartitionId, ReplicaId};
-use rustix::io::Errno;
+use meridian_env::storage::StorageFault;
 use std::{collections::BTreeMap, io};
 
 /// Whether a read has failed because of the stored bytes, and not for a passing cause such as a lack of file descriptors.
 #[must_use]
 pub fn is_damage(error: &io::Error) -> bool {
-    error.kind() == io::ErrorKind::InvalidData || matches!(Errno::from_io_error(error), Some(Errno::IO | Errno::BADMSG))
+    StorageFault::of(error) == StorageFault::Damage
 }
 
-/// The error of a read, with its place. [`is_damage`] gives the same result for it.
-pub(crate) fn read_error(place: impl std::fmt::Display, error: &io::Error) -> io::Error {
-    let kind = if is_damage(error) { io::ErrorKind::InvalidData } else { error.kind() };
-    io::Error::new(kind, format!("{place}: {error}"))
+/// Whether the system has refused an operation for a cause that says nothing about the stored bytes.
+#[must_use]
+pub fn is_obstacle(error: &io::Error) -> bool {
+    StorageFault::of_system(error).is_some_and(|fault| fault != StorageFault::Damage)
 }
 
 /// Damage in the log of a running node. The node could not start again with it.

@@ -8,6 +8,7 @@
 //! * no lock is held while the disk is used;
 //! * a loss lasts until the process ends, because writes may have gone to a file without a name.
 
+use meridian_env::storage::error_at;
 use parking_lot::Mutex;
 use std::{
     collections::BTreeMap,
@@ -100,7 +101,7 @@ impl Inventory {
             Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
                 "is missing"
             }
-            Err(error) => return Err(error),
+            Err(error) => return Err(error_at(path.display(), &error)),
         };
         // Its owner may have changed the file meanwhile.
         if self.files.lock().get(path).is_some_and(|listed| Arc::ptr_eq(listed, &expected)) {

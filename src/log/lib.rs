@@ -44,7 +44,7 @@ mod tombstones;
 mod usage;
 mod waits;
 
-pub use damage::{LogCursor, LogDamage, is_damage};
+pub use damage::{LogCursor, LogDamage, is_damage, is_obstacle};
 pub use source::first_difference;
 pub use tombstones::TOMBSTONES_KEPT;
 pub use usage::{Holder, LogUsage};

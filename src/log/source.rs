@@ -1,12 +1,16 @@
 //! A file that is read through the page cache, or past it.
 //!
-//! The cache can have the right bytes long after the disk has lost them. So scrubs read with `O_DIRECT`, which also evicts
-//! nothing from the cache. File systems that refuse this flag, and systems other than Linux, are read as usual.
+//! The cache can have the right bytes long after the disk has lost them. So scrubs read with `O_DIRECT`. Some file systems
+//! refuse this flag. Others accept it and read the cache: ext4 with `data=journal`, and btrfs for compressed files. So a scrub also
+//! evicts the bytes that it is about to read. Systems other than Linux are read as usual.
 
 use std::{fs::File, io, os::unix::fs::FileExt, path::Path};
 
 /// Direct reads need an address, an offset and a length that are multiples of the size of a block.
 const ALIGNMENT: usize = 16 << 10;
+/// Linux evicts only the folios that lie wholly within a range. With pages of 4 KiB, this is the largest.
+#[cfg(target_os = "linux")]
+const FOLIO_BYTES_MAX: u64 = 2 << 20;
 
 /// A file that is open for reading.
 #[derive(Debug)]
@@ -35,7 +39,16 @@ impl Source {
                 opened => return Ok(Self { file: opened?.into(), is_direct: true }),
             }
         }
-        Self::cached(path)
+        Ok(Self { file: File::open(path)?, is_direct: true })
+    }
+
+    /// Dirty pages stay, but all bytes that a scrub reads were synced.
+    #[cfg(target_os = "linux")]
+    fn evict(&self, offset: u64, length: usize) {
+        let start = offset - offset % FOLIO_BYTES_MAX;
+        let end = (offset + length as u64).next_multiple_of(FOLIO_BYTES_MAX);
+        let _only_advice =
+            rustix::fs::fadvise(&self.file, start, (end - start).try_into().ok(), rustix::fs::Advice::DontNeed);
     }
 
     pub(crate) fn size(&self) -> io::Result<u64> {
@@ -46,6 +59,10 @@ impl Source {
         if !self.is_direct || out.is_empty() {
             return self.file.read_exact_at(out, offset);
         }
+
+        #[cfg(target_os = "linux")]
+        self.evict(offset, out.len());
+
         let skipped = (offset % ALIGNMENT as u64) as usize;
         let needed = skipped + out.len();
         let mut memory = vec![0; needed + 2 * ALIGNMENT];

@@ -20,7 +20,10 @@ use super::{
     replicas::Replicas,
     reshape::{children, missed_splits, recovery},
 };
-use crate::upkeep::{leftovers, retention};
+use crate::{
+    damage::stopped::{FILES_UNUSABLE, reason_of},
+    upkeep::{leftovers, retention},
+};
 use bytes::Bytes;
 use meridian_base::{
     error::{Error, Reason},
@@ -223,6 +226,7 @@ async fn try_replica(node: &Arc<Node>, map: &Map, partition: &placement::Partiti
         node.damage.stopped.note_failure(
             key,
             map.version(),
+            error.reason,
             &format!("{} cannot be opened: {}", partition.id, error.message),
         );
     }
@@ -253,7 +257,7 @@ async fn run_replica(
         }
         return initialize_if_asked(node, partition, replica).await;
     }
-    if needs_parent(replicas, id, replica).await? || missed_splits::waits_for_parent(node, map, partition, replica) {
+    if needs_parent(node, id, replica).await? || missed_splits::waits_for_parent(node, map, partition, replica) {
         return Ok(());
     }
     let Some(keyspace) = map.keyspaces().get(&partition.keyspace) else {
@@ -281,10 +285,15 @@ async fn run_replica(
 
 /// Whether the replica can only be opened by [`children::open_new`], because the state that it began with is not
 /// durable.
-async fn needs_parent(replicas: &Replicas, id: PartitionId, replica: Replica) -> Result<bool, Error> {
+async fn needs_parent(node: &Node, id: PartitionId, replica: Replica) -> Result<bool, Error> {
+    let replicas = &node.replicas;
     let purged = replicas.purged(id, replica.id);
     let lacks_snapshot = raft::lacks_first_snapshot(&replicas.raft, id, replica.id, purged).await;
-    let lacks_snapshot = lacks_snapshot.map_err(|error| Error::new(Reason::Corrupt, error.to_string()))?;
+    let lacks_snapshot = lacks_snapshot.map_err(|error| Error::new(reason_of(&error), error.to_string()))?;
+
+    if lacks_snapshot && node.damage.stopped.is_any_older_unusable(id) {
+        return Err(Error::new(FILES_UNUSABLE, "it needs the partition from which it was split"));
+    }
     if lacks_snapshot && replicas.new_children.is_empty() {
         return Err(Error::new(
             Reason::Corrupt,

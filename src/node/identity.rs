@@ -25,6 +25,7 @@ mod sums;
 
 use bytes::Bytes;
 use meridian_base::key::NodeId;
+use meridian_env::storage::with_remedy;
 use meridian_log::{
     aside,
     inventory::Inventory,
@@ -198,8 +199,11 @@ impl DataDir {
                 let log = Folder::at(path.join("log"), &[&top]);
                 let snapshots = Folder::at(path.join("snapshots"), &[&top, &log]);
                 let inventory = Arc::new(Inventory::of(path));
-                for file in NEEDED_FILES.map(|name| path.join(name)).iter().filter(|file| file.exists()) {
-                    inventory.add(file, 1);
+                for file in NEEDED_FILES.map(|name| path.join(name)) {
+                    // A file that is empty already is damaged, and not lost during this run.
+                    if let Ok(found) = fs::metadata(&file) {
+                        inventory.add(&file, found.len().min(1));
+                    }
                 }
                 Ok(Self {
                     path: path.to_owned(),
@@ -276,7 +280,12 @@ impl DataDir {
     /// When it cannot be read, or its checksum is wrong.
     pub fn map(&self) -> Result<Option<Vec<u8>>, DataDirError> {
         self.check_sum(MAP_FILE)?;
-        Ok(self.read(Part::Root, MAP_FILE)?.map(Vec::from))
+        match self.read(Part::Root, MAP_FILE)? {
+            Some(bytes) if bytes.is_empty() => {
+                Err(DataDirError::Damaged { path: self.join(MAP_FILE), cause: "it is empty".to_owned() })
+            }
+            bytes => Ok(bytes.map(Vec::from)),
+        }
     }
 
     /// Saves the map. It is durable when this returns.
@@ -476,7 +485,7 @@ fn move_to_case(folder: &Path, names: &[OsString], now_ms: u64) -> io::Result<()
 }
 
 fn io_at(path: &Path) -> impl Fn(io::Error) -> DataDirError + '_ {
-    |source| DataDirError::Io { path: path.to_owned(), source }
+    |source| DataDirError::Io { path: path.to_owned(), source: with_remedy(&source) }
 }
 
 #[cfg(test)]

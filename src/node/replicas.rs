@@ -7,6 +7,7 @@ use super::{
     machines::{DriverMachine, NewChildren, PartitionMachine},
     partition::{Partition, PartitionContext},
 };
+use crate::damage::stopped::FILES_UNUSABLE;
 use meridian_base::{
     error::{Error, Reason},
     key::{DRIVER, PartitionId, Replica, ReplicaId},
@@ -151,12 +152,17 @@ impl Replicas {
         let opened = Group::open(&self.raft, id, replica.id, &found, machine).await;
         if let Err(error) = &opened {
             // An earlier attempt may have purged entries that `found` still names.
-            let newer = matches!(error, OpenError::Log(_)).then(|| self.raft.recover(id, replica.id).ok()).flatten();
+            let newer = matches!(error, OpenError::Log(_) | OpenError::Unusable(_))
+                .then(|| self.raft.recover(id, replica.id).ok())
+                .flatten();
             // The next attempt needs it. Without its vote and its log, a replica could vote twice in a term, or lack
             // entries that it has acknowledged.
             self.set_recovered(id, replica.id, newer.unwrap_or(found));
         }
-        opened.map_err(|error| Error::new(Reason::Corrupt, error.to_string()))
+        opened.map_err(|error| {
+            let reason = if matches!(error, OpenError::Unusable(_)) { FILES_UNUSABLE } else { Reason::Corrupt };
+            Error::new(reason, error.to_string())
+        })
     }
 
     /// Starts to serve a partition whose replica was opened. Maps older than `known_from` may not contain the

@@ -205,7 +205,7 @@ impl StartError {
     /// Makes the error for the log or the snapshots in this folder.
     fn at(folder: &Path) -> impl FnOnce(io::Error) -> Self {
         let path = folder.display().to_string();
-        |source| Self::Log { path, source }
+        |source| Self::Log { path, source: env::storage::with_remedy(&source) }
     }
 }
 

@@ -140,6 +140,12 @@ impl Fleet {
         }
     }
 
+    /// Starts a node with these variables.
+    pub(crate) fn start_with(&mut self, index: usize, variables: &[(&str, PathBuf)]) {
+        let child = self.command(index).envs(variables.iter().cloned()).spawn().unwrap();
+        assert!(self.nodes[index].replace(child).is_none(), "the node runs already");
+    }
+
     /// Starts a node that joins the process at this address, and is not told about the other nodes.
     pub(crate) fn start_joining(&mut self, index: usize, join: &str) {
         let child = self.command_joining(index, &[join.to_owned()]).spawn().unwrap();

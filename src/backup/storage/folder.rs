@@ -8,6 +8,7 @@
 
 use crate::BackupError;
 use bytes::Bytes;
+use meridian_env::storage::{StorageFault, error_at};
 use std::{
     collections::BTreeMap,
     fs::{self, DirBuilder, File, Metadata},
@@ -18,8 +19,6 @@ use std::{
 
 /// Most temporary names that are tried for one file. Killed commands leave theirs behind.
 const TEMPORARY_NAMES_MAX: u32 = 1_000;
-/// `EIO`, which has no [`ErrorKind`]: the disk cannot read a block.
-const IO_ERROR: i32 = 5;
 
 /// A folder with backups.
 #[derive(Clone, Debug)]
@@ -133,7 +132,7 @@ fn misreading(place: &str) -> Option<&'static str> {
 }
 
 fn failed(verb: &str, path: &Path, error: &io::Error) -> BackupError {
-    BackupError::Store(format!("cannot {verb} {}: {error}", path.display()))
+    BackupError::Store(format!("cannot {verb} {}", error_at(path.display(), error)))
 }
 
 fn is_absent(error: &io::Error) -> bool {
@@ -142,7 +141,7 @@ fn is_absent(error: &io::Error) -> bool {
 
 fn is_of_one_file(error: &io::Error) -> bool {
     matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::IsADirectory)
-        || error.raw_os_error() == Some(IO_ERROR)
+        || StorageFault::of_system(error) == Some(StorageFault::Damage)
 }
 
 fn parent(path: &Path) -> &Path {

@@ -23,6 +23,7 @@ pub(crate) mod tests;
 pub use pieces::RESERVE_FILE;
 pub(crate) use pieces::write_zeros;
 
+use meridian_env::storage::StorageFault;
 use parking_lot::Mutex;
 use pieces::{LARGE_BYTES, Piece, SMALL_BYTES};
 use space::Space;
@@ -60,7 +61,7 @@ struct State {
 
 /// Whether a write has failed for lack of room.
 pub(crate) fn is_full(error: &io::Error) -> bool {
-    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
+    StorageFault::of(error) == StorageFault::NoSpace
 }
 
 impl Reserve {

@@ -9,8 +9,8 @@ use super::{
     index::Run,
     scan::{corrupt, path_of},
 };
-use crate::damage::read_error;
 use bytes::Bytes;
+use meridian_env::storage::error_at;
 use std::{
     fs::File,
     io,
@@ -55,7 +55,9 @@ pub(super) struct SegmentFile {
 
 impl SegmentFile {
     pub(super) fn open(dir: &Path, segment: u64) -> io::Result<Self> {
-        Ok(Self { file: File::open(path_of(dir, segment))?, dir: dir.to_owned(), segment })
+        let path = path_of(dir, segment);
+        let file = File::open(&path).map_err(|error| error_at(path.display(), &error))?;
+        Ok(Self { file, dir: dir.to_owned(), segment })
     }
 
     /// Asks the kernel to read the whole file in the background, because many small reads will follow.
@@ -74,7 +76,7 @@ impl SegmentFile {
             let start = near[0].record.at.offset;
             let mut bytes = vec![0; (near[near.len() - 1].record.end() - start) as usize];
             let place = || format!("{} at offset {start}", path_of(&self.dir, self.segment).display());
-            self.file.read_exact_at(&mut bytes, start).map_err(|error| read_error(place(), &error))?;
+            self.file.read_exact_at(&mut bytes, start).map_err(|error| error_at(place(), &error))?;
             let bytes = Bytes::from(bytes);
             // An entry shares the buffer only if it fills most of it, because it may be kept for long.
             let own = |entry: &[u8]| match entry.len() > bytes.len() / 8 * 7 {

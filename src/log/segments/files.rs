@@ -153,6 +153,13 @@ impl Files {
         if !is_new && !closed::is_closed(dir, &found) {
             closed::write_again(dir, &dir_handle, &found, &dir.join(SPARE_FILE), reserve.as_deref())?;
         }
+
+        // Only now is the frame surely on the disk which says that they are not needed.
+        for path in found.left_over.iter().map(|segment| path_of(dir, *segment)) {
+            tracing::info!(path = %path.display(), "a segment that was left over from an earlier copy is removed");
+            fs::remove_file(path)?;
+        }
+
         let last = *found.segments.last_key_value().ok_or_else(|| corrupt(dir, "it has no segment"))?.0;
         let current = File::options().write(true).open(path_of(dir, last))?;
         if current.metadata()?.len() > found.end {

@@ -26,9 +26,9 @@ use super::{
     frame::{Change, HEAD_BYTES, Item, SegmentHead, items},
     index::{Location, Run, SmallValue},
     progress::ScanProgress,
-    scan::{Scan, corrupt, in_file, path_of},
+    scan::{Scan, corrupt, count_left_over, in_file, path_of},
 };
-use crate::ReplicaKey;
+use crate::{ReplicaKey, is_damage};
 use bytes::Bytes;
 use meridian_base::plant::{Bug, planted};
 use std::{collections::BTreeMap, fs, io, path::Path};
@@ -43,6 +43,8 @@ pub(super) struct LogOnDisk {
     pub(super) segments: BTreeMap<u64, u64>,
     /// Segments after the end of the log. No frame was written to them yet, and they are removed.
     pub(super) surplus: Vec<u64>,
+    /// Segments that the log had removed, and that a copy has brought back. They are removed again.
+    pub(super) left_over: Vec<u64>,
     /// Offset of the next frame in the last segment.
     pub(super) end: u64,
     /// Number of the next frame.
@@ -65,6 +67,21 @@ pub(super) fn load(dir: &Path, segments: &[u64], progress: &ScanProgress) -> io:
 impl LogOnDisk {
     /// Applies all frames of `segments`. After an error, those before the damage are applied.
     pub(super) fn read(&mut self, dir: &Path, segments: &[u64], progress: &ScanProgress) -> io::Result<()> {
+        let error = match self.read_exactly(dir, segments, progress) {
+            Err(error) if is_damage(&error) => error,
+            result => return result,
+        };
+
+        let Ok(count @ 1..) = count_left_over(dir, segments) else { return Err(error) };
+        *self = Self { left_over: segments[..count].to_vec(), ..Self::default() };
+        self.read_exactly(dir, &segments[count..], progress)
+    }
+
+    fn read_exactly(&mut self, dir: &Path, segments: &[u64], progress: &ScanProgress) -> io::Result<()> {
+        if let Some(gap) = segments.windows(2).find(|pair| pair[0] + 1 != pair[1]) {
+            return Err(corrupt(dir, format!("{} is missing", path_of(dir, gap[0] + 1).display())));
+        }
+
         for path in segments.iter().map(|segment| path_of(dir, *segment)) {
             progress.add_due(fs::metadata(&path).map_err(|error| in_file(&path, &error))?.len());
         }

@@ -3,7 +3,8 @@
 //! It holds one frame in memory, or [`WINDOW_BYTES`] if that is more, and reads each byte once.
 
 use super::frame::{FrameHead, HEAD_BYTES, SegmentHead};
-use crate::{damage::read_error, source::Source};
+use crate::source::Source;
+use meridian_env::storage::error_at;
 use std::{
     fs, io,
     path::{Path, PathBuf},
@@ -19,25 +20,38 @@ pub(super) fn path_of(dir: &Path, segment: u64) -> PathBuf {
     dir.join(format!("{segment:016}.{EXTENSION}"))
 }
 
-/// The numbers of the segments in a directory, in order.
+/// The numbers of the segments in a directory, in order. Files with other names, such as those that macOS adds, do not count.
 ///
 /// # Errors
-/// When the directory cannot be read, or a segment between two others is missing.
+/// When the directory cannot be read.
 pub(super) fn segments(dir: &Path) -> io::Result<Vec<u64>> {
     let mut found = Vec::new();
     for entry in fs::read_dir(dir)? {
         let path = entry?.path();
-        if path.extension().is_none_or(|extension| extension != EXTENSION) {
-            continue;
-        }
         let number = path.file_stem().and_then(|stem| stem.to_str()?.parse::<u64>().ok());
-        found.push(number.ok_or_else(|| corrupt(dir, format!("{} is no segment's name", path.display())))?);
+        found.extend(number.filter(|number| path == path_of(dir, *number)));
     }
     found.sort_unstable();
-    match found.windows(2).find(|pair| pair[0] + 1 != pair[1]) {
-        Some(gap) => Err(corrupt(dir, format!("{} is missing", path_of(dir, gap[0] + 1).display()))),
-        None => Ok(found),
+    Ok(found)
+}
+
+/// How many of the first `segments` the log had removed, according to its last frame. A copy in two passes brings such ones back.
+pub(super) fn count_left_over(dir: &Path, segments: &[u64]) -> io::Result<usize> {
+    // The last segment may have no frame yet.
+    for segment in segments.iter().rev().take(2) {
+        let mut scan = Scan::open(dir, *segment)?;
+        let Ok(head) = scan.head()? else { continue };
+        let Some(oldest) = scan.oldest_needed(head)? else { continue };
+
+        let count = segments.partition_point(|segment| *segment < oldest);
+        for segment in &segments[..count] {
+            if Scan::open(dir, *segment)?.head()?.is_ok_and(|other| other.id != head.id) {
+                return Ok(0);
+            }
+        }
+        return Ok(count);
     }
+    Ok(0)
 }
 
 /// The error for damaged bytes of the log in `dir`.
@@ -47,7 +61,7 @@ pub(super) fn corrupt(dir: &Path, why: impl std::fmt::Display) -> io::Error {
 
 /// The same error, with the file in which it happened.
 pub(super) fn in_file(path: &Path, error: &io::Error) -> io::Error {
-    read_error(path.display(), error)
+    error_at(path.display(), error)
 }
 
 /// Reads one segment. The offsets of successive calls must not fall.
@@ -86,6 +100,18 @@ impl Scan {
         let Some(head) = head.filter(|head| head.number == number && head.len <= left) else { return Ok(None) };
         let bytes = self.bytes(offset, HEAD_BYTES + usize::try_from(head.len).map_err(io::Error::other)?)?;
         Ok(head.payload(bytes).map(|_| (head, bytes)))
+    }
+
+    /// The oldest segment that the last frame of this one needs. `None` if it has no frame.
+    fn oldest_needed(&mut self, head: SegmentHead) -> io::Result<Option<u64>> {
+        let mut oldest = None;
+        let mut offset = HEAD_BYTES as u64;
+        for number in head.first.. {
+            let Some((frame, bytes)) = self.frame(head.id, number, offset)? else { break };
+            oldest = Some(frame.oldest);
+            offset += bytes.len() as u64;
+        }
+        Ok(oldest)
     }
 
     /// Searches the rest of the file, from `offset` on, for a frame of the log `id` whose number is above `number`.
@@ -131,6 +157,6 @@ impl Scan {
         self.start = offset;
         self.filled = count;
         let read = self.file.read_exact_at(&mut self.window[known.len()..count], offset + known.len() as u64);
-        read.map_err(|error| read_error(format_args!("{} at offset {offset}", self.path.display()), &error))
+        read.map_err(|error| error_at(format_args!("{} at offset {offset}", self.path.display()), &error))
     }
 }

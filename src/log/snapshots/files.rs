@@ -19,7 +19,6 @@
 
 use super::{Content, SnapshotHandle, SnapshotStore, SnapshotWriter};
 use crate::{
-    damage::read_error,
     inventory::Inventory,
     pacing::sync_and_pause,
     reserve::{self, Reserve},
@@ -30,7 +29,7 @@ use meridian_base::{
     key::{PartitionId, ReplicaId},
     plant::{Bug, planted},
 };
-use meridian_env as env;
+use meridian_env::{self as env, storage::error_at};
 use meridian_faults::Control;
 use std::{
     fs::{self, File},
@@ -121,15 +120,15 @@ impl FileSnapshots {
     pub fn listed_in(self, inventory: Arc<Inventory>) -> io::Result<Self> {
         inventory.add(&self.dir, 0);
         for (group, replica) in self.list()? {
-            let path = self.path(group, replica);
-            inventory.add(&path, fs::metadata(&path)?.len());
+            // A truncated snapshot is no loss, but damage that the scrub repairs.
+            inventory.add(&self.path(group, replica), 0);
         }
         Ok(Self { inventory, ..self })
     }
 
     fn open_latest(&self, path: &Path, open: fn(&Path) -> io::Result<Source>) -> io::Result<Option<SnapshotHandle>> {
         let reader = Arc::downgrade(&self.readers);
-        self.inventory.check_file(path).map_err(|error| at(path, error))?;
+        self.inventory.check_file(path)?;
         match open(path) {
             Ok(file) => FileContent::open(file, path, reader).map(Some),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -148,7 +147,8 @@ impl SnapshotStore for FileSnapshots {
         let id = env::random_u64();
         let path = self.path(group, replica);
         let unfinished = self.dir.join(format!("{}-{}-{id:016x}{UNFINISHED}", group.0, replica.0));
-        let file = File::options().read(true).write(true).create_new(true).open(&unfinished)?;
+        let file = File::options().read(true).write(true).create_new(true).open(&unfinished);
+        let file = file.map_err(|error| at(&unfinished, error))?;
         let (control, reserve) = (self.control.clone(), self.reserve.clone());
         Ok(Box::new(FileWriter {
             file,
@@ -271,7 +271,7 @@ impl SnapshotWriter for FileWriter {
         self.pending.extend_from_slice(&content);
         while self.pending.len() >= CHUNK_BYTES {
             let chunk = self.pending.split_to(CHUNK_BYTES);
-            self.write_chunk(&chunk)?;
+            self.write_chunk(&chunk).map_err(|error| at(&self.unfinished, error))?;
         }
         Ok(())
     }
@@ -285,6 +285,13 @@ impl SnapshotWriter for FileWriter {
     }
 
     fn finish(mut self: Box<Self>, meta: Bytes) -> io::Result<SnapshotHandle> {
+        self.replace_last(&meta).map_err(|error| at(&self.path, error))
+    }
+}
+
+impl FileWriter {
+    /// Ends the file, and gives it the name of the last snapshot.
+    fn replace_last(&mut self, meta: &[u8]) -> io::Result<SnapshotHandle> {
         if meta.len() > META_BYTES_MAX {
             return Err(io::Error::new(io::ErrorKind::InvalidInput, "snapshot metadata is too long"));
         }
@@ -296,7 +303,7 @@ impl SnapshotWriter for FileWriter {
         if self.reserve.as_ref().is_some_and(|reserve| reserve.is_overdrawn()) {
             self.make_room(meta.len() + CRC_BYTES)?;
         }
-        self.append(&meta, meta_crc(self.id, &meta))?;
+        self.append(meta, meta_crc(self.id, meta))?;
         self.file.write_all_at(&header(meta.len() as u32, self.len, self.id), 0)?;
         if self.piece_bytes > self.end {
             self.file.set_len(self.end)?;
@@ -304,10 +311,6 @@ impl SnapshotWriter for FileWriter {
         self.control.as_ref().map_or(Ok(()), |control| control.before_sync())?;
         self.file.sync_all()?;
         self.inventory.ensure_whole()?;
-        if self.inventory.remove(&self.path) {
-            // The name stays while the snapshot is replaced, but the new one may be shorter.
-            self.inventory.add(&self.path, 0);
-        }
         // After the exchange, `unfinished` is the last snapshot, which may have readers. So `drop` must not overwrite it.
         let (reserve, file) = (self.reserve.take().filter(|_| self.piece_bytes > 0), self.file.try_clone()?);
         let reader = Arc::downgrade(&self.readers);
@@ -323,7 +326,7 @@ impl SnapshotWriter for FileWriter {
                 File::open(dir)?.sync_all()?;
             }
         }
-        self.inventory.add(&self.path, self.end);
+        self.inventory.add(&self.path, 0);
         FileContent::open(file.into(), &self.path, reader)
     }
 }
@@ -398,7 +401,7 @@ impl FileContent {
         let mut bytes = vec![0; len + CRC_BYTES];
         self.file
             .read_exact_at(&mut bytes, place)
-            .map_err(|error| read_error(format_args!("{} at offset {place}", self.path.display()), &error))?;
+            .map_err(|error| error_at(format_args!("{} at offset {place}", self.path.display()), &error))?;
         let mut crc = [0; CRC_BYTES];
         crc.copy_from_slice(&bytes[len..]);
         bytes.truncate(len);
@@ -430,7 +433,7 @@ fn meta_crc(id: u64, meta: &[u8]) -> u32 {
 }
 
 fn at(path: &Path, error: io::Error) -> io::Error {
-    read_error(path.display(), &error)
+    error_at(path.display(), &error)
 }
 
 fn corrupt(path: &Path, offset: u64, why: &str) -> io::Error {

@@ -35,6 +35,8 @@ pub(crate) struct Runs {
     repair_ordered_at: Option<Instant>,
     pub(crate) scrubbed: Checked,
     pub(crate) compared: Checked,
+    /// The last file that a scrub could not read although it may be sound, until a pass reads all.
+    pub(crate) file_error: Option<String>,
     /// The progress of the running scrub.
     pub(crate) done_bytes: u64,
     pub(crate) due_bytes: u64,

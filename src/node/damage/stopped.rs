@@ -3,16 +3,29 @@
 //! This list is in memory only. After a restart, the node finds the same damage again.
 
 use super::incidents::shortened;
-use meridian_base::key::{PartitionId, ReplicaId};
+use meridian_base::{
+    error::Reason,
+    key::{PartitionId, ReplicaId},
+};
+use meridian_log::is_obstacle;
 use meridian_raft::AnyGroup;
 use parking_lot::Mutex;
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, io, time::Duration};
 use tokio::time::Instant;
 
 /// A replica counts as damaged when all attempts to open it have failed for this long. A child may wait for its parent, for example.
 const DAMAGED_AFTER: Duration = Duration::from_secs(4);
 /// Pause between two later attempts. An operator may have put back a sound file.
 const TRY_AGAIN_AFTER: Duration = Duration::from_secs(20);
+/// Pause between two attempts while its files cannot be used.
+const UNUSABLE_PAUSE: Duration = Duration::from_secs(2);
+/// The reason of an attempt that has failed without any sign of damage.
+pub(crate) const FILES_UNUSABLE: Reason = Reason::Unreachable;
+
+/// The reason of an attempt that has failed with this error.
+pub(crate) fn reason_of(error: &io::Error) -> Reason {
+    if is_obstacle(error) { FILES_UNUSABLE } else { Reason::Corrupt }
+}
 
 pub(crate) type Key = (PartitionId, ReplicaId);
 
@@ -22,6 +35,8 @@ pub(crate) enum Cause {
     /// It has failed to open, but not for long.
     NotOpenYet,
     CannotOpen,
+    /// The system does not let the node read its files. That is no damage, however long it lasts.
+    Unusable,
     /// Its state differs from that of a majority. Its files may give the same state again, so it is not opened.
     Differs,
     /// Its rows have changed in memory. It is opened again from its files.
@@ -53,6 +68,16 @@ impl StoppedReplicas {
         self.0.lock().clone()
     }
 
+    /// The error of the first replica whose files cannot be used.
+    pub(crate) fn unusable(&self) -> Option<String> {
+        self.0.lock().values().find(|one| one.cause == Cause::Unusable).map(|one| one.what.clone())
+    }
+
+    /// Whether the files of a partition from before this one cannot be used.
+    pub(crate) fn is_any_older_unusable(&self, than: PartitionId) -> bool {
+        self.0.lock().iter().any(|((id, _), one)| *id < than && one.cause == Cause::Unusable)
+    }
+
     /// Stops a replica whose state is wrong. Returns false if it has stopped before.
     pub(crate) fn stop(&self, group: &AnyGroup, known_from: u64, cause: Cause, what: &str) -> bool {
         // Under the lock, so that `end_if` never sees a listed replica that still runs.
@@ -69,10 +94,11 @@ impl StoppedReplicas {
     }
 
     /// Notes that a replica has failed to open.
-    pub(crate) fn note_failure(&self, key: Key, known_from: u64, what: &str) {
+    pub(crate) fn note_failure(&self, key: Key, known_from: u64, reason: Reason, what: &str) {
         let mut all = self.0.lock();
         let (cause, since) = match all.get(&key).map(|before| (before.cause, before.since)) {
-            None | Some((Cause::BadMemory, _)) => (Cause::NotOpenYet, Instant::now()),
+            _ if reason == FILES_UNUSABLE => (Cause::Unusable, Instant::now()),
+            None | Some((Cause::BadMemory | Cause::Unusable, _)) => (Cause::NotOpenYet, Instant::now()),
             Some((Cause::NotOpenYet, since)) if since.elapsed() < DAMAGED_AFTER => (Cause::NotOpenYet, since),
             Some(_) => (Cause::CannotOpen, Instant::now()),
         };
@@ -84,6 +110,7 @@ impl StoppedReplicas {
         self.0.lock().get(&key).is_none_or(|stopped| match stopped.cause {
             Cause::NotOpenYet => true,
             Cause::CannotOpen => stopped.since.elapsed() >= TRY_AGAIN_AFTER,
+            Cause::Unusable => stopped.since.elapsed() >= UNUSABLE_PAUSE,
             Cause::Differs => false,
             Cause::BadMemory => may_repair,
         })

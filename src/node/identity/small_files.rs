@@ -3,6 +3,7 @@
 //! Their formats have no checksums. So a scrub compares them with these copies, and the node never reads a file twice.
 
 use bytes::Bytes;
+use meridian_env::storage::error_at;
 use meridian_log::{first_difference, inventory::Inventory, is_damage, reserve::Reserve};
 use parking_lot::Mutex;
 use std::{
@@ -102,7 +103,9 @@ impl SmallFiles {
         let (offset, why) = match content.as_ref().map(|content| first_difference(path, content)) {
             Some(Ok(Some(offset))) => (offset, "it is not as it was written".to_owned()),
             Some(Err(error)) if is_damage(&error) => (0, error.to_string()),
-            Some(Err(error)) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+            Some(Err(error)) if error.kind() != io::ErrorKind::NotFound => {
+                return Err(error_at(path.display(), &error));
+            }
             _ => return Ok(()),
         };
         Err(io::Error::new(

@@ -15,7 +15,7 @@
 //! * the new replica owns exactly the keys that the map says, whatever splits and merges the old one has seen.
 
 use super::children;
-use crate::{Node, health, machines::PartitionMachine};
+use crate::{Node, damage::stopped::reason_of, health, machines::PartitionMachine};
 use bytes::{Buf as _, Bytes};
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use meridian_base::{
@@ -199,7 +199,7 @@ pub(crate) async fn rebuild_replica(
 ) -> Result<(), Error> {
     let (id, Phase::Recovering(from, term)) = (partition.id, partition.phase) else { return Ok(()) };
     let replicas = &node.replicas;
-    let io = |error: std::io::Error| Error::new(Reason::Corrupt, format!("{from} of {id}: {error}"));
+    let io = |error: std::io::Error| Error::new(reason_of(&error), format!("{from} of {id}: {error}"));
     if let Some(running) = replicas.remove(id) {
         replicas.shut_down(running.group()).await.inspect_err(|_| replicas.put_back(&running)).map_err(io)?;
     }

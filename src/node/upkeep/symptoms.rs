@@ -29,6 +29,12 @@ const SNAPSHOTS_WAIT_AFTER: Duration = Duration::from_secs(60);
 const REPORTED_MAX: usize = 8;
 
 impl Node {
+    /// See [`meridian_raft::RaftHub::fork`]. The node must not go on with one.
+    #[must_use]
+    pub fn fork(&self) -> Option<&str> {
+        self.replicas.raft.fork()
+    }
+
     /// The snapshots that this node receives or waits for.
     #[must_use]
     pub fn incoming_snapshots(&self) -> meridian_raft::Incoming {

@@ -114,7 +114,8 @@ fn answer(node: &Node, question: Question) -> Verified {
     drop(runs);
 
     verified.may_repair = damage.may_repair();
-    let stopped = damage.stopped.all();
+    let mut stopped = damage.stopped.all();
+    stopped.retain(|_, one| one.cause != Cause::Unusable);
     let differences = damage.differences.lock().clone();
     let incidents = damage.incidents.lock();
     // It takes some seconds until a replica that fails to open counts as damaged.

@@ -35,6 +35,8 @@ impl Repairs {
         note_damage(node);
         let mut places = node.damage.incidents.lock().places();
         places.retain(|place| !matches!(place, Place::Replica(..)));
+        // Only a snapshot that succeeds ends this finding, and none may be due any more.
+        places.extend(node.replicas.raft.unwritten_snapshots().into_keys().map(Place::Snapshot));
         if !places.is_empty() && node.damage.may_repair() && self.0.as_ref().is_none_or(JoinHandle::is_finished) {
             self.0 = Some(env::spawn(attempt(Arc::clone(node), places)));
         }

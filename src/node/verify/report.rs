@@ -1,8 +1,12 @@
 //! Puts the state of the checks into the node's condition and its metrics, and counts damage over restarts.
 
-use crate::{damage::incidents::Place, parts::Node, peers::condition::LISTED_MAX};
+use crate::{
+    damage::{incidents::Place, stopped::Cause},
+    parts::Node,
+    peers::condition::LISTED_MAX,
+};
 use meridian_env as env;
-use meridian_placement::diagnosis::{Checks, Difference};
+use meridian_placement::diagnosis::{Checks, Difference, Kind};
 use meridian_telemetry as telemetry;
 use std::time::Duration;
 
@@ -34,7 +38,10 @@ pub(crate) fn publish(node: &Node) {
     checks.files = files.take(FILES_MAX).map(|(_, incident)| incident.what.clone()).collect();
     drop(incidents);
 
-    let stopped = damage.stopped.all();
+    report_unusable_files(node);
+
+    let mut stopped = damage.stopped.all();
+    stopped.retain(|_, one| one.cause != Cause::Unusable);
     checks.stopped = stopped.keys().take(LISTED_MAX).map(|(id, _)| id.0).collect();
     checks.cause = stopped.into_values().next().map(|first| first.what).unwrap_or_default();
     for (id, minority) in damage.differences.lock().iter().take(LISTED_MAX) {
@@ -45,6 +52,17 @@ pub(crate) fn publish(node: &Node) {
         checks.recent = own.checks.as_ref().map_or(0, |before| before.recent);
         own.checks = Some(checks);
     });
+}
+
+fn report_unusable_files(node: &Node) {
+    let of_scrub = node.damage.runs.lock().file_error.clone();
+    let cause = node
+        .damage
+        .stopped
+        .unusable()
+        .or(of_scrub)
+        .or_else(|| node.replicas.raft.unwritten_snapshots().into_values().next());
+    node.set_host_fault(Kind::FilesUnusable, cause.as_deref().filter(|_| node.lost_files().is_none()));
 }
 
 /// The times of the latest incidents. They outlive the process, because a bad machine is often restarted.

@@ -24,6 +24,8 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 /// For the pace, a step counts at least this many bytes. It can cost the disk several seeks.
 const STEP_BYTES_MIN: u64 = 32 << 10;
+/// After a file could not be read, the next pass begins this soon, so that the finding ends with its cause.
+const AGAIN_AFTER_MS: u64 = 3_000;
 
 /// Scrubs for as long as the node runs. The first pass can wait, because the start has just read all files.
 pub(super) async fn run(node: Weak<Node>) {
@@ -31,7 +33,8 @@ pub(super) async fn run(node: Weak<Node>) {
     while let Some(this) = node.upgrade() {
         let damage = std::sync::Arc::clone(&this.damage);
         drop(this);
-        let due = began + Duration::from_millis(damage.settings.every_ms);
+        let pause_ms_max = if damage.runs.lock().file_error.is_some() { AGAIN_AFTER_MS } else { u64::MAX };
+        let due = began + Duration::from_millis(damage.settings.every_ms.min(pause_ms_max));
         let _either = timeout_at(due, damage.scrub_now.notified()).await;
         let Some(this) = node.upgrade().filter(|this| !this.is_stopping()) else { return };
         began = Instant::now();
@@ -45,6 +48,7 @@ struct Pass<'a> {
     result: Checked,
     /// Whether an operator waits for it.
     is_hurried: bool,
+    has_file_error: bool,
     step_began: Instant,
 }
 
@@ -59,7 +63,13 @@ impl<'a> Pass<'a> {
         runs.done_bytes = 0;
         runs.due_bytes = due_bytes;
         let result = Checked { run: runs.latest(), ..Checked::default() };
-        Self { node, is_hurried: result.run > runs.scrubbed.run, result, step_began: Instant::now() }
+        Self {
+            node,
+            is_hurried: result.run > runs.scrubbed.run,
+            result,
+            has_file_error: false,
+            step_began: Instant::now(),
+        }
     }
 
     async fn run(mut self) -> Option<()> {
@@ -80,7 +90,10 @@ impl<'a> Pass<'a> {
         if let Some(loss) = node.lost_files() {
             self.result.obstacle = Some(loss.to_owned());
         }
+        self.result.obstacle = self.result.obstacle.or_else(|| node.damage.stopped.unusable());
+
         let mut runs = node.damage.runs.lock();
+        runs.file_error.take_if(|_| !self.has_file_error);
         if self.result.obstacle.is_none() {
             runs.whole_at = Some(began);
         }
@@ -149,9 +162,9 @@ impl<'a> Pass<'a> {
     }
 
     fn note_obstacle(&mut self, error: &io::Error) {
-        if self.result.obstacle.is_none() {
-            tracing::warn!(%error, "a file could not be checked");
+        if !std::mem::replace(&mut self.has_file_error, true) {
             self.result.obstacle = Some(shortened(&error.to_string()));
+            self.node.damage.runs.lock().file_error.clone_from(&self.result.obstacle);
         }
     }
 

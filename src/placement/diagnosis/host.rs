@@ -14,6 +14,7 @@ impl Kind {
     pub const fn host_fault(self) -> Option<&'static str> {
         Some(match self {
             Self::FilesLost => "lost files",
+            Self::FilesUnusable => "a file that it cannot use",
             Self::DiskUnchecked => "a data directory that cannot be checked",
             Self::OwnerUnwritten => "an owner.json that it could not write",
             Self::DescriptorsUsedUp => "no file descriptors left for clients",
@@ -81,6 +82,10 @@ const fn advice(fault: Kind) -> (&'static str, &'static str) {
                          (`meridian docs security#renew-certificates`)";
     match fault {
         Kind::DiskUnchecked => ("Check the disk and the permissions", "Lost files and a full disk can go unnoticed"),
+        Kind::FilesUnusable => (
+            "Remove that cause; if it is unclear, look at `journalctl -k` on that machine",
+            "The node deletes nothing for it, and tries again by itself",
+        ),
         Kind::OwnerUnwritten => (
             "Check the disk and the permissions, then restart the node",
             "Its next start may not notice an old copy of log/",

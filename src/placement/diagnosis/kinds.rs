@@ -184,6 +184,8 @@ kinds! {
 
     /// Files of a data directory are gone. **Do not restart the node yet.**
     FilesLost = "files_lost", "host-checks.md#lost-files", Outage | Problem => alert("MeridianFilesLost", "0s");
+    /// The system does not let a node read or write a file, which may well be sound.
+    FilesUnusable = "files_unusable", "damage.md#errors-that-are-no-damage", Problem => PROBLEM;
     /// A node cannot check its data directory. Check the disk and the permissions. If only `LOCK` is missing, restart the node.
     DiskUnchecked = "disk_unchecked", "host-checks.md#lost-files", Problem => alert("MeridianCheckFailed", "5m");
     /// A node has failed to write an `owner.json`, so its next start may not notice an old copy of `log/`.

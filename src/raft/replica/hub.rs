@@ -21,7 +21,7 @@ use crate::{
         silence::Silences,
         snapshot_rule::Room,
     },
-    storage::snapshots::DamagedSnapshots,
+    storage::snapshots::SnapshotFaults,
     storage::{
         intake::{Incoming, Intake},
         log::Log,
@@ -112,7 +112,9 @@ pub struct RaftHub {
     pub(crate) first_snapshot_slots: Semaphore,
     pub(crate) snapshot_rate: Arc<RateLimit>,
     pub(crate) intake: Arc<Intake>,
-    pub(crate) damaged_snapshots: DamagedSnapshots,
+    pub(crate) snapshot_faults: Arc<SnapshotFaults>,
+    /// See [`Self::fork`].
+    pub(crate) fork: Arc<OnceLock<String>>,
     pub(crate) next_number: Arc<AtomicU64>,
     pub(crate) idle: Arc<IdleGroups>,
     pub(super) silences: Arc<Silences>,
@@ -170,7 +172,8 @@ impl RaftHub {
             clock,
             openraft,
             intake: Arc::default(),
-            damaged_snapshots: Arc::default(),
+            snapshot_faults: Arc::default(),
+            fork: Arc::default(),
             snapshot_rate: Arc::new(RateLimit::new(config.snapshot_bytes_per_s)),
             first_snapshot_slots: Semaphore::new(config.snapshots_at_a_time.max(1)),
             config,
@@ -239,7 +242,19 @@ impl RaftHub {
     /// The running replicas whose stored snapshots a scrub or a transfer has found damaged, each with the file and the offset.
     #[must_use]
     pub fn damaged_snapshots(&self) -> BTreeMap<PartitionId, String> {
-        self.damaged_snapshots.lock().clone()
+        self.snapshot_faults.damaged.lock().clone()
+    }
+
+    /// The replicas that have failed to write their latest snapshots although the disk has space, each with the error.
+    #[must_use]
+    pub fn unwritten_snapshots(&self) -> BTreeMap<PartitionId, String> {
+        self.snapshot_faults.unwritten.lock().clone()
+    }
+
+    /// Describes the first leader that lacked entries which this node has committed. Its quorum has lost acknowledged writes.
+    #[must_use]
+    pub fn fork(&self) -> Option<&str> {
+        self.fork.get().map(String::as_str)
     }
 
     /// How often the budget of the log has taken effect.

@@ -60,7 +60,7 @@ impl RunningReplica {
             return Err(OpenError::AlreadyOpen);
         }
         let snapshots = ReplicaSnapshots::new(group, replica, Arc::clone(&hub.storage.snapshots));
-        let snapshots = Arc::new(snapshots.counted_in(&hub.compactor.growth).reporting_to(&hub.damaged_snapshots));
+        let snapshots = Arc::new(snapshots.counted_in(&hub.compactor.growth).reporting_to(&hub.snapshot_faults));
         let meta = begun.as_ref().map(|(meta, _)| meta.clone()).unwrap_or_default();
         // This snapshot must hold the state as it is now, before any entry is applied to it.
         let first = begun.and_then(|(meta, claim)| SnapshotTaker::first(&cell, &snapshots, meta, claim));

@@ -29,7 +29,7 @@ use crate::{
 };
 use meridian_base::key::{PartitionId, Replica, ReplicaId};
 use meridian_env as env;
-use meridian_log::Recovered;
+use meridian_log::{Recovered, is_obstacle};
 use openraft::{RaftMetrics, async_runtime::watch::WatchReceiver as _, raft::TransferLeaderRequest};
 use parking_lot::Mutex;
 use std::{
@@ -66,6 +66,19 @@ pub enum OpenError {
     /// The log and the snapshot together do not give a state.
     #[error("the state cannot be restored: {0}")]
     State(String),
+    /// The system does not let the node read a file, which may well be sound.
+    #[error(transparent)]
+    Unusable(io::Error),
+}
+
+impl OpenError {
+    fn of_log(error: io::Error) -> Self {
+        if is_obstacle(&error) { Self::Unusable(error) } else { Self::Log(error) }
+    }
+
+    fn of_snapshot(error: io::Error) -> Self {
+        if is_obstacle(&error) { Self::Unusable(error) } else { Self::State(error.to_string()) }
+    }
 }
 
 /// A running replica, without the type of its machine.
@@ -136,16 +149,15 @@ impl RunningReplica {
     ) -> Result<Arc<Self>, OpenError> {
         let me = Replica { id: replica, node: hub.node() };
         let log = Log::open(&hub.storage.engine, (group, replica), found, hub.config.log_keep_bytes).await;
-        let mut log = log.map_err(OpenError::Log)?;
+        let mut log = log.map_err(OpenError::of_log)?;
         if let Some(snapshot) = begun.last_log_id {
-            log.check_continues(snapshot).await.map_err(OpenError::Log)?;
+            log.check_continues(snapshot).await.map_err(OpenError::of_log)?;
         }
         let (mut machine, released) = StateMachine::new(Arc::clone(&cell), Arc::clone(&snapshots), log.clone(), begun);
-        replay::restore(&mut machine).await.map_err(|error| OpenError::State(error.to_string()))?;
-        replay::replay(&mut machine, &mut log).await.map_err(OpenError::Log)?;
+        replay::restore(&mut machine).await.map_err(OpenError::of_snapshot)?;
+        replay::replay(&mut machine, &mut log).await.map_err(OpenError::of_log)?;
         let pauses = LeaderPauses::new(Arc::clone(&hub.leases));
         let network = network(hub, (group, replica), &snapshots, &pauses, &log);
-        let (withheld, pace) = (Arc::clone(&network.withheld), Arc::clone(&network.pace));
         let config = Arc::clone(&hub.openraft);
         let raft = Raft::build(replica.0, config, network.clone(), log.clone(), machine)
             .await
@@ -169,10 +181,11 @@ impl RunningReplica {
             log: log.clone(),
             cell: Arc::clone(&cell),
             reads: Arc::clone(&reads),
-            pace,
+            pace: Arc::clone(&network.pace),
             network,
             leadership: leadership.clone(),
             promise: Promise::new(hub.config.lease()),
+            fork: Arc::clone(&hub.fork),
             receiving: Receiving::new(group, &hub.intake, &cell, &snapshots),
         });
         Ok(Arc::new(Self {
@@ -190,8 +203,8 @@ impl RunningReplica {
             proposed_bytes: Arc::default(),
             snapshotting: AtomicBool::new(false),
             guess: Mutex::default(),
+            withheld: Arc::clone(&server.network.withheld),
             server,
-            withheld,
             failover: Failover::default(),
             released: Mutex::new(Some(released)),
         }))

@@ -119,7 +119,7 @@ pub async fn lacks_first_snapshot(
         return Ok(false);
     }
     match ReplicaSnapshots::new(group, replica, Arc::clone(&hub.storage.snapshots)).latest().await {
-        Err(error) if error.kind() == io::ErrorKind::InvalidData => Ok(false),
+        Err(error) if meridian_log::is_damage(&error) => Ok(false),
         latest => Ok(latest?.is_none()),
     }
 }

@@ -18,7 +18,7 @@ use crate::{
     replica::{hub::Request, promise::Promise, receiving::Receiving},
     storage::{log::Log, machine::AnyMachine, state_machine::Raft, vote_times::ELECTION_TIME_MAX},
     types::{
-        Leadership, Types, Vote,
+        Leadership, LogId, Types, Vote,
         codec::{DecodeError, RaftDecoder},
         watch,
     },
@@ -28,10 +28,16 @@ use meridian_base::{
     feature::Level,
     hard_invariant,
     key::{Replica, ReplicaId},
+    plant,
 };
 use meridian_transport::{Kind, endpoint::Reply};
 use openraft::raft::{AppendError, TransferLeaderError, VoteRequest, VoteResponse};
-use std::{collections::BTreeMap, future::Future, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    future::Future,
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 use tokio::{
     sync::mpsc,
     task::coop::{Unconstrained, unconstrained},
@@ -61,6 +67,7 @@ pub(crate) struct Server {
     pub(crate) leadership: watch::Sender<Leadership>,
     pub(crate) promise: Promise,
     pub(crate) receiving: Receiving,
+    pub(crate) fork: Arc<OnceLock<String>>,
 }
 
 /// For each sender: the next request of its current session.
@@ -159,6 +166,11 @@ async fn answer(server: Arc<Server>, request: Request) {
 impl Server {
     async fn append(&self, body: RaftDecoder, reply: Reply) -> Result<(), DecodeError> {
         let (request, lease) = messages::decode_append(body)?;
+        if self.is_forked(request.prev_log_id.into_iter().chain(request.entries.iter().map(|entry| entry.log_id))) {
+            reply.send(Status::Failed.body());
+            return Ok(());
+        }
+
         if lease != Lease::Waived && !self.promise.give() {
             reply.send(Status::Busy.body());
             return Ok(());
@@ -189,6 +201,22 @@ impl Server {
             Err(_stopped) => Status::Failed.body(),
         });
         Ok(())
+    }
+
+    /// Whether the leader has an entry of a later term in the place of one that is committed here. openraft would skip it.
+    fn is_forked(&self, of_leader: impl Iterator<Item = LogId>) -> bool {
+        let Some(committed) = self.log.committed() else { return false };
+        let mut overlapping = of_leader.take_while(|entry| entry.index <= committed.index);
+        // A planted bug must reach the checkers that it is there to test.
+        if !overlapping.any(|entry| entry > committed) || plant::is_any_planted() {
+            return false;
+        }
+
+        let group = self.network.group;
+        self.fork.get_or_init(|| {
+            format!("the leader of {group} lacks entry {}, which this node has committed", committed.index)
+        });
+        true
     }
 
     /// Names the leader that has this vote, if it is a later one. A node whose disk hangs can then redirect its clients.

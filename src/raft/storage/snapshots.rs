@@ -24,7 +24,7 @@ use meridian_base::{
     hard_invariant,
     key::{PartitionId, ReplicaId},
 };
-use meridian_env as env;
+use meridian_env::{self as env, storage::StorageFault};
 use meridian_log::{
     is_damage,
     snapshots::{CHUNK_BYTES as STORED_CHUNK_BYTES, SnapshotHandle, SnapshotStore, SnapshotWriter},
@@ -105,8 +105,14 @@ struct FreshRequest {
     served_at: Option<Instant>,
 }
 
-/// The running replicas of a node whose stored snapshots are damaged, each with the file and the offset.
-pub(crate) type DamagedSnapshots = Arc<parking_lot::Mutex<BTreeMap<PartitionId, String>>>;
+/// What is wrong with the snapshots of a node.
+#[derive(Default)]
+pub(crate) struct SnapshotFaults {
+    /// The running replicas whose stored snapshots are damaged, each with the file and the offset.
+    pub(crate) damaged: parking_lot::Mutex<BTreeMap<PartitionId, String>>,
+    /// The replicas whose last attempt to write one has failed, and not for lack of space.
+    pub(crate) unwritten: parking_lot::Mutex<BTreeMap<PartitionId, String>>,
+}
 
 /// Stores the snapshots of one replica, and counts how much the log has grown since the last one.
 pub(crate) struct ReplicaSnapshots {
@@ -127,7 +133,7 @@ pub(crate) struct ReplicaSnapshots {
     stored_index: AtomicU64,
     /// The metadata of the stored snapshot, once the machine has its state.
     stored_meta: parking_lot::Mutex<Option<SnapshotMeta>>,
-    damaged: DamagedSnapshots,
+    faults: Arc<SnapshotFaults>,
     /// How large the state was that the stored snapshot has.
     state_bytes: AtomicU64,
     /// When a snapshot last failed.
@@ -159,7 +165,7 @@ impl ReplicaSnapshots {
             stored_bytes: AtomicU64::new(0),
             stored_index: AtomicU64::new(0),
             stored_meta: parking_lot::Mutex::default(),
-            damaged: Arc::default(),
+            faults: Arc::default(),
             state_bytes: AtomicU64::new(0),
             failed_at: parking_lot::Mutex::default(),
             growth: parking_lot::Mutex::default(),
@@ -178,16 +184,28 @@ impl ReplicaSnapshots {
     }
 
     /// Reports damage to the node.
-    pub(crate) fn reporting_to(self, node: &DamagedSnapshots) -> Self {
-        Self { damaged: Arc::clone(node), ..self }
+    pub(crate) fn reporting_to(self, node: &Arc<SnapshotFaults>) -> Self {
+        Self { faults: Arc::clone(node), ..self }
     }
 
     /// Takes the error of a read of the stored snapshot. Damage is reported until that snapshot is replaced.
     pub(crate) fn note_unreadable(&self, error: &io::Error) {
-        let mut damaged = self.damaged.lock();
+        let mut damaged = self.faults.damaged.lock();
         if is_damage(error) && !self.is_closed() {
             damaged.entry(self.group).or_insert_with(|| error.to_string());
         }
+    }
+
+    fn note_unwritten(&self, error: &io::Error) {
+        let mut unwritten = self.faults.unwritten.lock();
+        if StorageFault::of_system(error).is_some_and(|fault| fault != StorageFault::NoSpace) && !self.is_closed() {
+            unwritten.entry(self.group).or_insert_with(|| error.to_string());
+        }
+    }
+
+    fn forget_faults(&self) {
+        self.faults.damaged.lock().remove(&self.group);
+        self.faults.unwritten.lock().remove(&self.group);
     }
 
     /// Counts entries that were applied.
@@ -216,6 +234,7 @@ impl ReplicaSnapshots {
         let group = self.group;
         let replica = self.replica;
         tracing::error!(%group, %replica, %error, "no snapshot could be taken; the log grows until one can");
+        self.note_unwritten(error);
         self.pause();
     }
 
@@ -296,7 +315,7 @@ impl ReplicaSnapshots {
     /// Stores nothing from now on. Waits until the snapshot that is being stored is done.
     pub(crate) async fn close(&self) {
         self.closed.store(true, Ordering::Release);
-        self.damaged.lock().remove(&self.group);
+        self.forget_faults();
         self.answer_fresh();
         drop(self.replacing.lock().await);
     }
@@ -367,7 +386,7 @@ impl ReplicaSnapshots {
 
     pub(super) async fn create(&self) -> io::Result<Box<dyn SnapshotWriter>> {
         let (store, group, replica) = (Arc::clone(&self.store), self.group, self.replica);
-        self.io(move || store.create(group, replica)).await
+        self.io(move || store.create(group, replica)).await.inspect_err(|error| self.note_unwritten(error))
     }
 
     pub(super) async fn write(
@@ -383,6 +402,7 @@ impl ReplicaSnapshots {
             Ok(writer)
         })
         .await
+        .inspect_err(|error| self.note_unwritten(error))
     }
 
     async fn simulate_disk(&self) {
@@ -418,9 +438,9 @@ impl ReplicaSnapshots {
         let index = position(meta.last_log_id.as_ref()).index;
         hard_invariant!(self.stored_index() <= index, "no snapshot replaces a newer one: {index}");
         let encoded = codec::encode_meta(meta);
-        let handle = self.io(move || writer.finish(encoded)).await?;
+        let handle = self.io(move || writer.finish(encoded)).await.inspect_err(|error| self.note_unwritten(error))?;
         *self.stored_meta.lock() = Some(meta.clone());
-        self.damaged.lock().remove(&self.group);
+        self.forget_faults();
         self.stored_bytes.store(handle.len, Ordering::Release);
         self.stored_index.store(index, Ordering::Release);
         self.drop_claims();

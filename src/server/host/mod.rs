@@ -15,6 +15,7 @@ mod send_queues;
 pub(crate) mod shortage;
 
 use crate::{Process, process::memory::meter};
+use meridian_base::error::{Error, Reason};
 use meridian_placement::diagnosis::Kind;
 use std::{
     path::Path,
@@ -33,8 +34,12 @@ const PAUSE_FACTOR: u32 = 100;
 const CHECK_EVERY_MAX: Duration = Duration::from_secs(15);
 /// How often a process that is no node yet looks whether it has become one.
 const WAIT_EVERY: Duration = Duration::from_millis(200);
+const FORK_ADVICE: &str = "The other nodes probably run from older copies of their disks. Keep this data directory: it has writes that \
+    they lack, which `meridian backup create TARGET --data DIR` saves. `meridian node replace` lets this node join again, and \
+    loses these writes. See `meridian docs restore#from-volume-snapshots`";
 /// The faults that the node sets itself.
-const OF_NODE: [Kind; 4] = [Kind::ClientsWait, Kind::DroppedPurged, Kind::FilesLost, Kind::DiskUnchecked];
+const OF_NODE: [Kind; 5] =
+    [Kind::FilesUnusable, Kind::ClientsWait, Kind::DroppedPurged, Kind::FilesLost, Kind::DiskUnchecked];
 
 /// Faults with their causes.
 type Faults = Vec<(Kind, String)>;
@@ -68,6 +73,10 @@ pub(crate) async fn run(process: Arc<Process>) {
             sleep(WAIT_EVERY).await;
             continue;
         };
+        if let Some(fork) = node.fork() {
+            process.failed.send_replace(Some(Error::new(Reason::Corrupt, format!("{fork}. {FORK_ADVICE}"))));
+        }
+
         let is_new = !std::mem::replace(&mut measured, Arc::downgrade(&node)).ptr_eq(&measured);
         if is_new {
             node.measure_process(meter(&process.config, tmpfs.clone()));

@@ -9,7 +9,7 @@ use std::{
 };
 
 const IN_SNAPSHOT: &str = "a value in a snapshot";
-const IN_LOG: &str = "a value in the log";
+pub(super) const IN_LOG: &str = "a value in the log";
 
 fn files(dir: &Path) -> Vec<PathBuf> {
     let paths = fs::read_dir(dir).into_iter().flatten().map(|entry| entry.unwrap().path());
@@ -22,7 +22,7 @@ fn flip(path: &Path, offset: usize) {
 }
 
 /// A file below `dir` that has this text, and the offset of the text.
-async fn place_of(text: &str, dir: &Path) -> (PathBuf, usize) {
+pub(super) async fn place_of(text: &str, dir: &Path) -> (PathBuf, usize) {
     let offset = |path: &Path| fs::read(path).ok()?.windows(text.len()).position(|window| window == text.as_bytes());
     let find = || {
         files(dir)
@@ -39,7 +39,7 @@ async fn flip_in(text: &str, dir: &Path) -> PathBuf {
     path
 }
 
-async fn filled(settings: &[&str]) -> Fleet {
+pub(super) async fn filled(settings: &[&str]) -> Fleet {
     let fleet = Fleet::start(3, &[settings, &["--set", "raft.snapshot_bytes=64KiB"]].concat()).await;
     fleet.ok(&["kv", "put", "a", IN_SNAPSHOT]);
     fleet.ok(&["kv", "put", "b", &"x".repeat(100_000)]);
@@ -52,14 +52,14 @@ async fn filled(settings: &[&str]) -> Fleet {
 }
 
 /// The exit code and the output.
-fn verify(fleet: &Fleet, flags: &[&str]) -> (i32, Value) {
+pub(super) fn verify(fleet: &Fleet, flags: &[&str]) -> (i32, Value) {
     let ran = fleet.run(&[&["cluster", "verify", "-o", "json"], flags].concat());
     println!("{ran:?}");
     (ran.status.code().unwrap(), serde_json::from_slice(&ran.stdout).unwrap())
 }
 
 /// Nodes tell each other of their findings with the next ping.
-async fn until_doctor_says(fleet: &Fleet, text: &str) {
+pub(super) async fn until_doctor_says(fleet: &Fleet, text: &str) {
     eventually(PATIENCE, text, || async {
         let ran = fleet.run(&["cluster", "doctor"]);
         let said = String::from_utf8([ran.stdout, ran.stderr].concat()).unwrap();
@@ -68,7 +68,7 @@ async fn until_doctor_says(fleet: &Fleet, text: &str) {
     .await;
 }
 
-async fn assert_whole(fleet: &Fleet) {
+pub(super) async fn assert_whole(fleet: &Fleet) {
     fleet.healthy().await;
     assert_eq!(verify(fleet, &[]).1["damaged"], 0);
     for (key, value) in [("a", IN_SNAPSHOT), ("c", IN_LOG)] {
@@ -154,4 +154,20 @@ async fn a_start_repairs_a_damaged_file_or_names_the_command_that_does() {
         .await;
         assert_whole(&fleet).await;
     }
+}
+
+#[tokio::test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
+async fn a_truncated_snapshot_and_an_empty_map_are_repaired() {
+    let mut fleet = filled(&[]).await;
+    let index = usize::from(!fleet.log_of(0).contains("joined the cluster"));
+    let (snapshot, _) = place_of(IN_SNAPSHOT, &fleet.data(index).join("snapshots")).await;
+    fs::write(snapshot, "MRDN").unwrap();
+    assert_eq!(verify(&fleet, &[]).1["repaired"], 1);
+
+    fleet.terminate(index).await;
+    fs::write(fleet.data(index).join("map.bin"), "").unwrap();
+    fleet.start_node(index);
+    fleet.healthy().await;
+    assert!(fleet.log_of(index).contains("the map is fetched"));
 }

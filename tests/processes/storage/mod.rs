@@ -6,6 +6,7 @@
 //! | `damage` | flipped bits in files are named and repaired |
 //! | `disk` | the log does not grow without limit; a full disk refuses writes |
 //! | `durable` | files are private, and a node works although its output cannot be written |
+//! | `file_errors` | errors of the system lead to a repair only if they mean damage |
 //! | `host` | nodes notice lost files, a lack of descriptors, and faults of certificates |
 //! | `invariants` | a node that breaks an invariant of Raft stops |
 //! | `losses` | lost rows never look like no rows; the printed commands bring them back |
@@ -18,6 +19,8 @@ mod crash;
 mod damage;
 mod disk;
 mod durable;
+#[cfg(target_env = "gnu")]
+mod file_errors;
 pub(super) mod host;
 mod hung_disk;
 #[cfg(debug_assertions)]

@@ -1,6 +1,6 @@
 //! Ways out when a cluster cannot go on: `meridian cluster recover`, and `meridian backup create --data`.
 
-use super::fleet::{Fleet, PATIENCE, eventually, meridian};
+use super::fleet::{Fleet, PATIENCE, eventually, meridian, refused};
 use meridian::{
     client::{Client, ErrorKind},
     proto::{
@@ -130,4 +130,45 @@ async fn the_directory_of_a_killed_node_becomes_a_backup() {
     has_all_rows(&fleet).await;
     let shop = Client::builder(fleet.addresses()).token(token).connect().await.unwrap();
     assert!(shop.keyspace("hashed").get("001").await.unwrap().is_some());
+}
+
+#[tokio::test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
+async fn copies_of_different_times_make_one_backup_and_no_cluster() {
+    let (mut fleet, _) = filled().await;
+    let folder = tempfile::tempdir().unwrap();
+    let copies = [0, 1, 2].map(|index| folder.path().join(index.to_string()));
+    let rows = fleet.client().await.keyspace("default");
+    for (index, copy) in copies.iter().enumerate() {
+        for _ in 0..40 {
+            rows.put("100", index.to_string()).deadline(PATIENCE).await.unwrap();
+        }
+        replicated(&fleet).await;
+        fleet.pause(index);
+        let copied = std::process::Command::new("cp").arg("-aT").arg(fleet.data(index)).arg(copy).status().unwrap();
+        assert!(copied.success());
+        fleet.resume(index);
+    }
+    fleet.kill_all();
+
+    let target = folder.path().join("backup");
+    let directories = copies.iter().map(|copy| format!("--data={}", copy.display()));
+    let made = meridian().args(["backup", "create", "--users"]).arg(&target).args(directories).output().unwrap();
+    assert!(made.status.success(), "{}", text(&made));
+
+    // The two older copies go on without the writes of the newest.
+    for (index, copy) in copies.iter().enumerate() {
+        fs::remove_dir_all(fleet.data(index)).unwrap();
+        fs::rename(copy, fleet.data(index)).unwrap();
+    }
+    (0..2).for_each(|index| fleet.start_node(index));
+    fleet.client().await.keyspace("default").put("100", "later").deadline(PATIENCE).await.unwrap();
+    let (code, said) = refused(fleet.command(2)).await;
+    assert!(code == Some(1) && said.contains("older copies") && !said.contains("invariant"), "{said}");
+    drop(fleet);
+
+    let fleet = Fleet::start(1, &[]).await;
+    fleet.ok(&["backup", "restore", target.to_str().unwrap(), "--users"]);
+    has_all_rows(&fleet).await;
+    assert_eq!(fleet.ok(&["kv", "get", "100", "--raw"]), b"2");
 }

@@ -364,6 +364,31 @@ fn a_missing_segment_is_named() {
     assert!(error.contains("its segments are missing"), "{error}");
 }
 
+#[test]
+fn a_copy_in_two_passes_opens_whenever_the_first_pass_was_made() {
+    let written = tempfile::tempdir().unwrap();
+    let log = SegmentLog::open(written.path(), TINY).unwrap();
+    let mut copies = Vec::new();
+    for index in 1..40 {
+        put(&log, A, append(index, 1)).unwrap();
+        put(&log, A, Record::Purge { upto: index - 1, marker: "m".into() }).unwrap();
+        log.recover().unwrap(); // Waits until the writer has cleaned up.
+        copies.push(copy_of(written.path()));
+    }
+    let expected = contents(&log);
+    drop(log);
+
+    for (_folder, copy) in &copies {
+        for file in fs::read_dir(written.path()).unwrap().map(Result::unwrap) {
+            fs::copy(file.path(), copy.join(file.file_name())).unwrap();
+        }
+        fs::write(copy.join("._0000000000000001.segment"), "from macOS").unwrap();
+
+        assert_eq!(contents(&SegmentLog::open(copy, TINY).unwrap()), expected);
+        assert!(!scan::path_of(copy, 1).exists());
+    }
+}
+
 /// The bytes of the last frame of a segment.
 fn last_frame(path: &Path) -> Range<usize> {
     let borders = borders(&fs::read(path).unwrap());

@@ -22,7 +22,6 @@ fn nothing_is_acknowledged_after_a_loss() {
         (SEGMENT, "was truncated", false),
         (SEGMENT, "was replaced", true),
         (SNAPSHOT, "is missing", true),
-        (SNAPSHOT, "was truncated", true),
     ] {
         let dir = tempfile::tempdir().unwrap();
         let (log, snapshots, inventory) = open_listed(dir.path());

@@ -29,6 +29,7 @@ use meridian_base::{
     hard_invariant,
     plant::{Bug, planted},
 };
+use meridian_env::storage::error_at;
 use meridian_faults::Control;
 use parking_lot::Mutex;
 use rest::Activity;
@@ -389,7 +390,7 @@ impl Writer {
 
     /// Ends the use of the log: nothing is written, read or acknowledged any more.
     fn fatal(&mut self, error: &io::Error) -> io::Error {
-        let error = io::Error::new(error.kind(), format!("log in {}: {error}", self.files.dir.display()));
+        let error = error_at(format_args!("log in {}", self.files.dir.display()), error);
         self.failed = true;
         self.catalog.lock().has_failed = true;
         if self.files.are_lost() {
