@@ -1,8 +1,9 @@
 //! A file that is read through the page cache, or past it.
 //!
 //! The cache can have the right bytes long after the disk has lost them. So scrubs read with `O_DIRECT`. Some file systems
-//! refuse this flag. Others accept it and read the cache: ext4 with `data=journal`, and btrfs for compressed files. So a scrub also
-//! evicts the bytes that it is about to read. Systems other than Linux are read as usual.
+//! refuse this flag. Others accept it and read the cache: ext4 with `data=journal`, and btrfs for compressed files. There, a scrub
+//! evicts the bytes that it is about to read. It does not do that everywhere, because overwriting a part of an evicted page costs a read.
+//! Systems other than Linux are read as usual.
 
 use std::{fs::File, io, os::unix::fs::FileExt, path::Path};
 
@@ -17,11 +18,13 @@ const FOLIO_BYTES_MAX: u64 = 2 << 20;
 pub(crate) struct Source {
     file: File,
     is_direct: bool,
+    /// Whether a read must evict its bytes from the cache to reach the disk.
+    evicts: bool,
 }
 
 impl From<File> for Source {
     fn from(file: File) -> Self {
-        Self { file, is_direct: false }
+        Self { file, is_direct: false, evicts: false }
     }
 }
 
@@ -36,10 +39,15 @@ impl Source {
             use rustix::fs::{Mode, OFlags};
             match rustix::fs::open(path, OFlags::RDONLY | OFlags::DIRECT | OFlags::CLOEXEC, Mode::empty()) {
                 Err(rustix::io::Errno::INVAL) => {}
-                opened => return Ok(Self { file: opened?.into(), is_direct: true }),
+                opened => {
+                    let file = File::from(opened?);
+                    // Only the cache can serve a read that is not aligned.
+                    let evicts = file.read_at(&mut [0], 1).is_ok();
+                    return Ok(Self { file, is_direct: true, evicts });
+                }
             }
         }
-        Ok(Self { file: File::open(path)?, is_direct: true })
+        Ok(Self { file: File::open(path)?, is_direct: false, evicts: true })
     }
 
     /// Dirty pages stay, but all bytes that a scrub reads were synced.
@@ -56,12 +64,13 @@ impl Source {
     }
 
     pub(crate) fn read_exact_at(&self, out: &mut [u8], offset: u64) -> io::Result<()> {
+        if self.evicts && !out.is_empty() {
+            #[cfg(target_os = "linux")]
+            self.evict(offset, out.len());
+        }
         if !self.is_direct || out.is_empty() {
             return self.file.read_exact_at(out, offset);
         }
-
-        #[cfg(target_os = "linux")]
-        self.evict(offset, out.len());
 
         let skipped = (offset % ALIGNMENT as u64) as usize;
         let needed = skipped + out.len();

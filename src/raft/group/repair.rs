@@ -89,8 +89,11 @@ impl AnyGroup {
         read().inspect_err(|error| self.0.snapshots.note_unreadable(error))
     }
 
-    /// Tries once to write the snapshot again from memory.
+    /// Tries once to write the snapshot again from memory, if the replica has a state.
     pub async fn replace_snapshot(&self) {
+        if self.0.cell.applied_index().applied() == 0 {
+            return;
+        }
         let _index = self.0.take_snapshot(Instant::now() + SNAPSHOT_DEADLINE).await;
     }
 
