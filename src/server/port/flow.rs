@@ -3,14 +3,17 @@
 //! The connection is not read while its requests wait for memory. It is closed if its streams hold memory that others need, and
 //! move no bytes. Every library recovers from a lost connection, and only that frees the buffers of HTTP/2.
 
-use super::stream_holds::{StreamHold, StreamHolds};
+use super::{
+    newcomers::Newcomer,
+    stream_holds::{StreamHold, StreamHolds},
+};
 use futures_util::FutureExt as _;
 use meridian_base::error::Error;
 use meridian_node::{Node, ReceivedRequest, RequestAccount, ReservedRequest, ResponseBudget};
 use std::{
     pin::Pin,
     sync::{
-        Arc, OnceLock,
+        Arc, OnceLock, Weak,
         atomic::{AtomicUsize, Ordering::Relaxed},
     },
     task::{Context, Poll, ready},
@@ -44,6 +47,8 @@ const NARROW_FOR: Duration = Duration::from_secs(30);
 pub(crate) struct Flow {
     /// Empty until the process is a node.
     budgets: OnceLock<(Arc<RequestAccount>, Arc<ResponseBudget>)>,
+    /// An unauthenticated connection reserves nothing. Only its first kilobytes are read, so it would only block others.
+    newcomer: Weak<Newcomer>,
     read_bytes: AtomicUsize,
     /// The count of read bytes at which the latest message with a reservation is complete.
     expected_until: AtomicUsize,
@@ -80,7 +85,10 @@ impl Flow {
 
     #[inline]
     fn account_for(&self, bytes: usize) -> Option<&Arc<RequestAccount>> {
-        if bytes < RESERVED_BYTES_MIN { None } else { self.budgets.get().map(|(requests, _)| requests) }
+        if bytes < RESERVED_BYTES_MIN || self.newcomer.upgrade().is_some_and(|newcomer| !newcomer.is_recognized()) {
+            return None;
+        }
+        self.budgets.get().map(|(requests, _)| requests)
     }
 
     /// Whether the node does not read the connection now.
@@ -149,6 +157,10 @@ pub(super) struct Valve {
 }
 
 impl Valve {
+    pub(super) fn of(newcomer: &Arc<Newcomer>) -> Self {
+        Self { flow: Arc::new(Flow { newcomer: Arc::downgrade(newcomer), ..Flow::default() }), ..Self::default() }
+    }
+
     pub(super) fn flow(&self, node: Option<Arc<Node>>) -> Arc<Flow> {
         self.flow.budgets(node);
         Arc::clone(&self.flow)
@@ -198,7 +210,19 @@ impl Valve {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::port::newcomers::Newcomers;
     use meridian_node::RequestBudget;
+
+    #[tokio::test]
+    async fn an_unauthenticated_connection_reserves_nothing() {
+        let newcomer = Newcomers::default().admit();
+        let flow = Valve::of(&newcomer).flow(None);
+        flow.budgets.set((RequestBudget::new(1).account(), ResponseBudget::new(1))).unwrap();
+        assert!(flow.reserve(RESERVED_BYTES_MIN).unwrap().is_none());
+
+        newcomer.recognize();
+        assert!(flow.reserve(RESERVED_BYTES_MIN).unwrap().is_some());
+    }
 
     #[tokio::test(start_paused = true)]
     async fn the_receive_buffer_is_narrow_from_a_wait_until_long_after_it() {

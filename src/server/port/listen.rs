@@ -197,7 +197,8 @@ impl Connection<net::Stream> {
 
     /// The socket, and a function that makes it a client's connection again after the handshake.
     fn unwrap_for(self, newcomer: Arc<Newcomer>) -> (net::Stream, impl FnOnce(Stream) -> Connection<Stream>) {
-        let Self { stream, killed, dead, guests_max, valve, .. } = self;
+        let Self { stream, killed, dead, guests_max, .. } = self;
+        let valve = Valve::of(&newcomer);
         let newcomer = Some(newcomer);
         let wrap = move |stream| Connection {
             stream: CoalescedStream::new(stream),
