@@ -9,15 +9,28 @@ use meridian_log::{
 };
 use std::{fs, io, path::Path, sync::Arc};
 
+/// From statfs(2) of Linux.
+const TMPFS_MAGIC: i32 = 0x0102_1994;
+
 /// What a node has found on one file system.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct FileSystem {
     pub(super) found: Measured,
     /// Its size in bytes; 0 if it tells none.
     pub(super) size: u64,
+    pub(super) is_tmpfs: bool,
 }
 
 impl FileSystem {
+    /// A tmpfs has no more space than the container has memory, whatever size it tells.
+    pub(super) fn limit_to_memory(&mut self, unused_bytes: u64) {
+        if self.is_tmpfs {
+            let excess = self.found.free.saturating_sub(unused_bytes);
+            self.found.free -= excess;
+            self.size = self.size.saturating_sub(excess);
+        }
+    }
+
     pub(super) fn free_percent(&self) -> u64 {
         self.found.free.saturating_mul(100).checked_div(self.size).unwrap_or(100)
     }
@@ -52,7 +65,9 @@ fn one(disk: &Disk, reserve: &Arc<Reserve>) -> io::Result<FileSystem> {
         _ => free,
     };
     found.reserve = reserve.maintain(found.kept)?;
-    Ok(FileSystem { found, size })
+
+    let is_tmpfs = rustix::fs::statfs(reserve.dir()).is_ok_and(|system| system.f_type.try_into() == Ok(TMPFS_MAGIC));
+    Ok(FileSystem { found, size, is_tmpfs })
 }
 
 fn add_files(folder: &Path, found: &mut Measured) -> io::Result<()> {
@@ -67,4 +82,19 @@ fn add_files(folder: &Path, found: &mut Measured) -> io::Result<()> {
         } += bytes;
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_tmpfs_shrinks_to_the_unused_memory() {
+        let limited = [(true, 100), (true, 5_000), (false, 100)].map(|(is_tmpfs, unused_bytes)| {
+            let mut system = FileSystem { found: Measured { free: 900, ..Measured::default() }, size: 1_000, is_tmpfs };
+            system.limit_to_memory(unused_bytes);
+            (system.found.free, system.size)
+        });
+        assert_eq!(limited, [(100, 200), (900, 1_000), (900, 1_000)]);
+    }
 }

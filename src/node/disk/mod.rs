@@ -22,6 +22,8 @@ const FILLED_BYTES_PER_S: f64 = 2e9;
 /// Shortest and longest pause between two looks.
 const LOOK_EVERY_MIN: Duration = Duration::from_millis(100);
 const LOOK_EVERY_MAX: Duration = Duration::from_secs(1);
+/// On tmpfs, a written byte soon takes the same memory four times: as a row, in the log, in the reserve and in a snapshot.
+const LOOK_EVERY_ON_TMPFS: Duration = Duration::from_millis(25);
 /// The pause is also at least this long for each replica, because a look examines the file of each.
 const LOOK_PER_REPLICA: Duration = Duration::from_micros(200);
 /// The time over which syncs are averaged.
@@ -75,8 +77,12 @@ pub(super) async fn run(node: Weak<Node>, disk: Disk) {
         }
         let measuring = disk.clone();
         let found = tokio::task::spawn_blocking(move || examine(&measuring)).await;
-        let (systems, checked) = found.unwrap_or_else(|error| (Vec::new(), Err(error.into())));
+        let (mut systems, checked) = found.unwrap_or_else(|error| (Vec::new(), Err(error.into())));
         let Some(this) = node.upgrade() else { return };
+        if let Some(bytes) = this.admission.memory.bytes_for_files() {
+            systems.iter_mut().for_each(|system| system.limit_to_memory(bytes));
+        }
+
         failures = if checked.is_err() { failures + 1 } else { 0 };
         let failure = checked.err().filter(|_| failures >= FAILURES_MIN).map(|error| error.to_string());
         this.set_host_fault(Kind::DiskUnchecked, failure.as_deref());
@@ -97,6 +103,9 @@ pub(super) async fn run(node: Weak<Node>, disk: Disk) {
             let until_full = if disk.control.is_some() { 0.0 } else { left as f64 / FILLED_BYTES_PER_S };
             let least = LOOK_EVERY_MIN.max(LOOK_PER_REPLICA * replicas as u32);
             pause = Duration::from_secs_f64(until_full).min(LOOK_EVERY_MAX).max(least);
+            if systems.iter().any(|system| system.is_tmpfs) {
+                pause = LOOK_EVERY_ON_TMPFS.max(LOOK_PER_REPLICA * replicas as u32);
+            }
         }
         drop(this);
         sleep(pause).await;

@@ -193,6 +193,24 @@ impl MemoryGuard {
         self.0.lock().limits.process_bytes_max
     }
 
+    /// The memory that the kernel would give to more files on tmpfs now. `None`: the node keeps none there.
+    pub(crate) fn bytes_for_files(&self) -> Option<u64> {
+        let state = self.0.lock();
+        let meter = state.meter.as_ref()?;
+        let used = meter.read_files.as_ref()?() + (meter.read)()?;
+        Some(state.limits.process_bytes_max?.saturating_sub(used))
+    }
+
+    /// The bytes that rows may still take, as of the last reading.
+    pub(crate) fn spare_bytes(&self) -> u64 {
+        self.free_memory().spare
+    }
+
+    /// Measures the process now. 0 if that is not possible.
+    pub(crate) fn read_resident_bytes(&self) -> u64 {
+        self.0.lock().meter.as_ref().and_then(|meter| (meter.read)()).unwrap_or(0)
+    }
+
     /// The memory by use, and how much of the limit is used.
     pub(crate) fn uses(&self) -> MemoryUse {
         let state = self.0.lock();

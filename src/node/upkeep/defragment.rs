@@ -10,7 +10,7 @@
 //!
 //! A node that shares its process cannot measure loose bytes. It takes the bytes by which its rows have shrunk instead.
 
-use crate::{Node, Partition};
+use crate::{Node, Partition, limits::admission::Admission};
 use bytes::Bytes;
 use meridian_env as env;
 use std::{
@@ -25,6 +25,10 @@ const STEP_BYTES: usize = 1 << 20;
 const STEP_PAUSE: Duration = Duration::from_millis(2);
 /// The allocator returns free pages within this time. So a pass waits this long before it begins, and before it is judged.
 const SETTLE: Duration = Duration::from_secs(3);
+/// Old pages stay resident for a second. So a pass waits for them when the process has grown by a quarter of its spare memory, or by this.
+const GROWTH_MIN: u64 = 6 << 20;
+const RETURN_PAUSE: Duration = Duration::from_millis(100);
+const RETURN_PAUSES_MAX: usize = 16;
 /// A smaller gain is not worth a pass.
 const GAIN_MIN: u64 = 4 << 20;
 /// A pass may copy this many bytes for each one that it is expected to free; the second number applies while writes are refused.
@@ -96,13 +100,16 @@ impl Defragmenter {
     pub(super) fn look(&mut self, node: &Node, sample: Sample) {
         if self.pass.as_ref().is_none_or(JoinHandle::is_finished) && self.rule.is_due(sample, Instant::now()) {
             tracing::debug!(?sample, "the rows are copied to new memory");
-            self.pass = Some(env::spawn(pass(node.partitions().iter().map(Arc::downgrade).collect())));
+            let partitions = node.partitions().iter().map(Arc::downgrade).collect();
+            self.pass = Some(env::spawn(pass(partitions, Arc::clone(&node.admission))));
         }
     }
 }
 
 /// Copies the rows of these partitions. It keeps none of them open.
-async fn pass(partitions: Vec<Weak<Partition>>) {
+async fn pass(partitions: Vec<Weak<Partition>>, admission: Arc<Admission>) {
+    let memory = &admission.memory;
+    let mut lowest = u64::MAX;
     for partition in partitions {
         let mut next = Some(Bytes::new());
         while let Some((from, partition)) = next.take().zip(partition.upgrade()) {
@@ -110,14 +117,40 @@ async fn pass(partitions: Vec<Weak<Partition>>) {
             partition.group().change_local(|machine| next = machine.repack(&from, STEP_BYTES));
             drop(partition);
             tokio::time::sleep(STEP_PAUSE).await;
+            lowest =
+                limit_growth(lowest, GROWTH_MIN.max(memory.spare_bytes() / 4), || memory.read_resident_bytes()).await;
         }
     }
     tokio::time::sleep(SETTLE).await;
 }
 
+/// Waits a while if the process is more than `growth_max` above its `lowest` size. Returns the size to compare with next time.
+async fn limit_growth(lowest: u64, growth_max: u64, resident_bytes: impl Fn() -> u64) -> u64 {
+    for _ in 0..RETURN_PAUSES_MAX {
+        let resident = resident_bytes();
+        if resident.saturating_sub(lowest) <= growth_max {
+            return lowest.min(resident);
+        }
+        tokio::time::sleep(RETURN_PAUSE).await;
+    }
+
+    // The growth has another cause.
+    resident_bytes()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_pass_waits_for_its_old_pages_but_not_for_ever() {
+        for (returned_after_ms, expected) in [(0, (0, 90)), (1_000, (1_000, 90)), (9_000, (1_600, 120))] {
+            let began = Instant::now();
+            let resident = || if began.elapsed().as_millis() < returned_after_ms { 120 } else { 90 };
+            let lowest = limit_growth(100, 10, resident).await;
+            assert_eq!((began.elapsed().as_millis(), lowest), expected);
+        }
+    }
 
     const MIB: u64 = 1 << 20;
 
