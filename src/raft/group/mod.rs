@@ -420,6 +420,8 @@ impl<M: Machine> Group<M> {
         let Summary { applied, bytes: state_bytes, .. } = self.0.cell.summary();
         let index = |at: &Option<types::LogId>| at.map_or(0, |at| at.index);
         let role = self.role();
+        // A replica that was just opened has published no term yet.
+        let stored_term = if term == 0 { running.log.vote().map_or(0, |vote| vote.leader_id.term) } else { 0 };
         running.metrics(|metrics| {
             let effective: &StoredMembership = &metrics.membership_config;
             let membership = effective.membership();
@@ -429,7 +431,7 @@ impl<M: Machine> Group<M> {
             let others = metrics.replication.iter().flatten().filter(|(id, _)| **id != running.me.id.0);
             Status {
                 role,
-                term: term.max(metrics.current_term),
+                term: term.max(metrics.current_term).max(stored_term),
                 leader: leader.filter(|_| term >= metrics.current_term),
                 voters,
                 learners,
