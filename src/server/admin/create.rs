@@ -11,10 +11,12 @@ use meridian_node::Node;
 use meridian_placement::{self as placement, Command, CreateKeyspace, Reply, SplitPoints};
 use meridian_proto::v1;
 use std::time::Duration;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 /// How long an answer waits until this node knows the leaders of the new keyspace.
 const LED_WITHIN: Duration = Duration::from_secs(5);
+/// How often a node that has just started checks whether it has heard the others.
+const CHECK_CONTACTS_EVERY: Duration = Duration::from_millis(10);
 
 /// Creates a keyspace, or finds the one with these settings.
 pub(super) async fn create(
@@ -22,6 +24,8 @@ pub(super) async fn create(
     request: v1::CreateKeyspaceRequest,
     deadline: Instant,
 ) -> Result<v1::CreateKeyspaceReply, Error> {
+    let _late = timeout(deadline.saturating_duration_since(Instant::now()) / 4, until_contacts_are_known(node)).await;
+
     let name = request.name.clone();
     let command = command_of(request, node)?;
     check_name_is_free(node, &name, None, deadline).await?;
@@ -36,6 +40,14 @@ pub(super) async fn create(
     let map = node.routing().map();
     warnings.extend(zone_warnings(node, &map, &keyspace));
     Ok(v1::CreateKeyspaceReply { keyspace: Some(keyspace_to_pb(&keyspace, &map)), created, warnings })
+}
+
+/// In its first second, a node takes all nodes for silent that it has not heard yet. A new keyspace would get no replicas there.
+async fn until_contacts_are_known(node: &Node) {
+    let liveness = node.liveness();
+    while liveness.runs_for() < meridian_node::CONTACT_LOST_AFTER && !node.unreachable_nodes().is_empty() {
+        sleep(CHECK_CONTACTS_EVERY).await;
+    }
 }
 
 /// Waits until this node knows a keyspace and a leader of each of its partitions, because the caller may use it at once.

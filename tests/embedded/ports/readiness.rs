@@ -70,3 +70,14 @@ async fn a_successor_does_not_wait_for_a_replica_that_nobody_can_give_it() {
     assert_eq!(status.partitions_without_quorum.len(), 1);
     cluster.dev.stop().await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_node_that_has_just_started_gives_a_new_keyspace_all_its_replicas() {
+    let _time = virtual_time();
+    let mut cluster = Cluster::start(3, 3).await;
+    replace(&mut cluster, 2).await;
+
+    let request = v1::CreateKeyspaceRequest { name: "early".into(), ..Default::default() };
+    let created = cluster.admin(2).await.create_keyspace(request).await.unwrap().into_inner();
+    assert_eq!(created.warnings, [""; 0]);
+}
