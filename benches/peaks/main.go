@@ -34,6 +34,7 @@ var (
 	limitMiB    = flag.Int("mib", 256, "memory of each container")
 	length      = flag.Duration("length", 15*time.Second, "length of each load")
 	connections = flag.Int("connections", 100, "clients that the 1,000 writers share")
+	putBytes    = flag.Int("put", largeBytes, "bytes in each put of the writers")
 	only        = flag.String("only", "", "run only the loads whose name has this text")
 )
 
@@ -155,7 +156,7 @@ func main() {
 	defer nodes.stop()
 	fill(nodes)
 
-	large := make([]byte, largeBytes)
+	large := make([]byte, *putBytes)
 	scans := crowd(160, 160, func(ctx context.Context, c client) error { return c.scan(ctx, 2*time.Millisecond) })
 	writers := crowd(*connections, 1_000, func(ctx context.Context, c client) error { return c.put(ctx, large, "large") })
 	unread := crowd(10, 10, func(ctx context.Context, c client) error { return c.askWithoutReading(ctx, "large", 400) })

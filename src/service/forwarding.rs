@@ -70,6 +70,8 @@ pub struct Forwarder {
 
 /// Most memory for the pages that one streamed scan reads ahead.
 const READ_AHEAD_BYTES_MAX: usize = 8 << 20;
+/// The transport has copied shorter frames already, and longer ones take half of their buffer.
+const COPIED_FRAME_BYTES: std::ops::Range<usize> = 16 << 10..128 << 10;
 
 impl Caller for Forwarder {
     async fn call(&self, to: NodeId, question: Question<'_>, deadline: Instant) -> Result<v1::Reply, Error> {
@@ -206,7 +208,7 @@ impl Forwarder {
         reserved.set(expected_bytes);
         let mut body = self.forward(to, &request, deadline).await?;
         if body.len() as u64 <= 2 * expected_bytes {
-            return decode_reply(to, answers.count(body), is_write);
+            return decode_reply(to, count_frame(node, body), is_write);
         }
         drop(reserved);
 
@@ -353,7 +355,13 @@ fn count_answer(node: &Node, body: Bytes, is_write: bool) -> Result<Bytes, Error
     if !is_write && body.len() as u64 > 2 * SMALL_RESPONSE_BYTES && !answers.has_room() {
         return Err(answers.overloaded());
     }
-    Ok(answers.count(body))
+    Ok(count_frame(node, body))
+}
+
+/// A frame of a middle size shares a much larger read buffer, which a slow client would keep with it.
+fn count_frame(node: &Node, body: Bytes) -> Bytes {
+    let own = if COPIED_FRAME_BYTES.contains(&body.len()) { Bytes::copy_from_slice(&body) } else { body };
+    node.response_budget().count(own)
 }
 
 fn unreadable(from: NodeId, why: impl Display, is_write: bool) -> Error {

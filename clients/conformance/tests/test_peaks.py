@@ -4,6 +4,7 @@ import shutil
 import socket
 import struct
 import subprocess
+from contextlib import ExitStack
 
 import pytest
 
@@ -11,6 +12,7 @@ from runner.api import kv
 from runner.cluster import Cluster, eventually
 from runner.fixtures import connect, each
 from runner.program import results
+from runner.proxy import Proxy, pieces_of
 
 MB = 1_000_000
 #: Below 16 MiB of rows, `memory.bytes_max` does not limit the buffers.
@@ -41,9 +43,25 @@ def logs(node, text):
     eventually(lambda: text in (node.folder / "n0.log").read_text(), f"the node logs {text!r}")
 
 
+class StallingProxy(Proxy):
+    """While it `stalls`, a connection loses all requests from the middle of its first large one on."""
+
+    stalls = False
+
+    def _tapped_requests(self, near):
+        count = 0
+        for piece in pieces_of(near):
+            count += len(piece) if self.stalls else 0
+            if count < MB / 4:
+                yield piece
+
+
 @pytest.fixture(scope="module")
 def small(tmp_path_factory, running):
-    with Cluster(tmp_path_factory.mktemp("small"), nodes=1, settings=["memory.bytes_max=48MiB"]) as node:
+    node = Cluster(tmp_path_factory.mktemp("small"), nodes=1, settings=["memory.bytes_max=48MiB"])
+    node.proxies = [StallingProxy(node.listens[0])]
+    node.addresses = [node.proxies[0].address]
+    with node:
         connect(running, node.addresses)
         for key, size in ROWS:
             running[0]("put", key=key, value="x", repeat=size)
@@ -60,6 +78,26 @@ def test_large_puts_wait_for_the_memory_of_a_sender_that_has_stopped(small, runn
         eventually(lambda: small.metric('meridian_admission_used{budget="request_bytes"}') > 2 * MB, "it holds memory")
         each(running, test)
         logs(small, "has stopped in the middle of a request")
+
+
+def test_a_put_whose_connection_the_node_has_closed_is_applied_once(small, running):
+    def closed():
+        return (small.folder / "n0.log").read_text().count("has stopped in the middle of a request")
+
+    def held():
+        return small.metric('meridian_admission_used{budget="request_bytes"}')
+
+    before = closed()
+    small.proxies[0].stalls = True
+    puts = [one.send("put", key=f"cut/{one.language}", value="x", repeat=MB, ifAbsent=True) for one in running]
+    eventually(lambda: held() >= len(running) * MB, "the puts hold memory")
+
+    with ExitStack() as others:
+        for _ in range(20):
+            others.enter_context(stopped_client(small, "Put", [struct.pack(">BI", 0, MB)], 0))
+        eventually(lambda: closed() > before, "the node closes connections")
+        small.proxies[0].stalls = False
+    assert all(put["applied"] for put in results(puts))
 
 
 def test_scans_and_large_gets_wait_for_the_memory_of_a_client_that_reads_nothing(small, running):

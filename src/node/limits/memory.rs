@@ -20,6 +20,8 @@ const COPIES: u64 = 3;
 /// Writes of up to this size have an allowance of their own, which large ones cannot use up.
 const SMALL_WRITE_BYTES: u64 = 16 << 10;
 const SMALL_ALLOWANCE: u64 = 256 << 10;
+/// This many bytes of refused writes in one heartbeat are a crowd. If other nodes forward them, no budget here counts them.
+const CROWD_BYTES: u64 = 4 << 20;
 /// Freed buffers stay resident for about this long.
 const RETURNED_AFTER: Duration = Duration::from_secs(3);
 
@@ -92,6 +94,8 @@ struct State {
     buffers_at: Instant,
     /// When clients last waited, or a node was last seen to catch up.
     strained_at: Option<Instant>,
+    /// The bytes of the writes that were refused since the last heartbeat.
+    refused_bytes: u64,
     /// Counts the writes that were unanswered at the last reading, or were admitted since.
     own: Allowance,
     others: BTreeMap<NodeId, Allowance>,
@@ -135,6 +139,7 @@ impl MemoryGuard {
             history_at_rest: 0,
             buffers_at: Instant::now(),
             strained_at: None,
+            refused_bytes: 0,
             own: Allowance::of(u64::MAX),
             others: BTreeMap::new(),
         }))
@@ -179,7 +184,9 @@ impl MemoryGuard {
     pub(crate) fn note_strain(&self, is_strained: bool, is_catching_up: bool) {
         let mut state = self.0.lock();
         state.reading.is_catching_up = is_catching_up;
-        state.strained_at = is_strained.then(Instant::now).or(state.strained_at);
+
+        let has_crowd = std::mem::take(&mut state.refused_bytes) >= CROWD_BYTES;
+        state.strained_at = (is_strained || has_crowd).then(Instant::now).or(state.strained_at);
         state.reading.is_strained = state.strained_at.is_some_and(|at| at.elapsed() < RETURNED_AFTER);
     }
 
@@ -324,13 +331,14 @@ impl MemoryGuard {
         if !state.own.fits(more) && state.own.admitted > unanswered {
             state.measure(unanswered);
         }
-        if !state.own.fits(more) {
-            return Err(Shortage::Here);
-        }
+
         let is_used_up = |member: &&NodeId| state.others.get(member).is_some_and(|allowance| !allowance.fits(more));
-        if let Some(member) = members.iter().find(is_used_up) {
-            return Err(Shortage::At(*member));
+        let of_member = members.iter().find(is_used_up).map(|member| Shortage::At(*member));
+        if let Some(shortage) = (!state.own.fits(more)).then_some(Shortage::Here).or(of_member) {
+            state.refused_bytes += more;
+            return Err(shortage);
         }
+
         state.own.add(more);
         for member in members {
             state.others.entry(*member).and_modify(|allowance| allowance.add(more));
@@ -396,6 +404,19 @@ mod tests {
             guard.note_buffers(10 * MIB);
             guard.measure(guard.uses(), 100 * MIB, 0, 0);
             assert_eq!((guard.history_bytes_max(), guard.is_full_at_rest()), (40 * MIB, false));
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_crowd_of_refused_writes_is_a_peak_in_which_small_ones_go_on() {
+        let (guard, resident) = guard();
+        resident.store(320 * MIB, Ordering::Relaxed);
+        guard.measure(guard.uses(), 100 * MIB, 0, 0);
+        for (writers, is_peak) in [(1, false), (5, true)] {
+            assert!((0..writers).all(|_| guard.admit(MIB, 0, &[]).is_err()));
+            guard.note_strain(false, false);
+            guard.measure(guard.uses(), 100 * MIB, 0, 0);
+            assert_eq!(guard.admit(1, 0, &[]).is_ok(), is_peak);
         }
     }
 

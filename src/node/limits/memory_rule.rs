@@ -331,7 +331,7 @@ mod tests {
 
                 assert_eq!((state(busy), busy.free), (Open, free), "{quiet:?}");
                 assert!(resident + busy.headroom + free.reserve / 2 <= allowed_mib * MIB, "{quiet:?}");
-                assert!(free.for_requests(0) >= 4 * MIB && free.for_answers(u64::MAX) >= 8 * MIB);
+                assert!(free.for_requests(0) >= 4 * MIB && free.for_answers(u64::MAX) >= 4 * MIB);
             }
         }
     }

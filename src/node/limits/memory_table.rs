@@ -8,7 +8,7 @@
 //! | use | of the reserve | of the spare memory | kept by |
 //! |---|--:|--:|---|
 //! | large requests, from their first byte to their answer | 1/8 | 1/2 | [`super::request_budget`] |
-//! | unread answers, pages that were read ahead, changes for watches | 1/4 | 1/8 | [`super::response_budget`] |
+//! | unread answers, pages that were read ahead, changes for watches | 1/8 | 1/8 | [`super::response_budget`] |
 //! | copies of writes, and snapshots that are sent or decoded beside old rows | | the rest | [`super::memory`], Raft |
 //! | Raft, small requests, deletions, connections, the kernel | the rest | | |
 //!
@@ -38,6 +38,6 @@ impl FreeMemory {
 
     /// `setting` is `admission.bytes_max`.
     pub(super) fn for_answers(self, setting: u64) -> u64 {
-        (self.reserve / 4 + self.spare / 8).min(setting)
+        (self.reserve / 8 + self.spare / 8).min(setting)
     }
 }

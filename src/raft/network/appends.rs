@@ -44,7 +44,7 @@ use std::{
 };
 use tokio::time::{Instant, Sleep, sleep};
 
-/// Requests of one session that may wait for an answer, and as many reminders. The window of the link limits the bytes.
+/// Requests of one session that may wait for an answer, and as many reminders.
 const UNANSWERED_MAX: usize = 32;
 /// A session ends when nothing was answered and no data has moved for this long.
 const STANDSTILL_MAX: Duration = Duration::from_secs(10);
@@ -55,6 +55,8 @@ type Answer = Result<AppendResult<Types>, RPCError<Types>>;
 struct Sent {
     call: Call,
     number: u64,
+    /// The bytes of the session's earlier requests.
+    bytes_before: u64,
     vote: Vote,
     prev: Option<LogId>,
     /// The last entry of the request, or else `prev`.
@@ -71,6 +73,7 @@ pub(super) struct Session<'a> {
     /// `None` after the last request.
     requests: Option<BoxStream<'a, AppendEntriesRequest<Types>>>,
     next: Sequence,
+    sent_bytes: u64,
     sent: VecDeque<Sent>,
     reminders: VecDeque<Sent>,
     /// Since when the oldest request waits without any answer.
@@ -88,6 +91,7 @@ impl<'a> Session<'a> {
             client,
             requests: Some(requests),
             next: Sequence { session, number: 0 },
+            sent_bytes: 0,
             sent: VecDeque::new(),
             reminders: VecDeque::new(),
             silent_since: now,
@@ -113,11 +117,14 @@ impl<'a> Session<'a> {
         // Before the message leaves: a reader that sees the entry on a follower finds it in the next read index.
         network.announced_commit.fetch_max(request.leader_commit.map_or(0, |at| at.index), Ordering::AcqRel);
         let body = messages::encode_append(self.client.address(), self.next, request, self.lease_to_ask(asked_at));
+        let bytes_before = self.sent_bytes;
+        self.sent_bytes += body.len() as u64;
         let call = network.endpoint.begin_call(*node, Kind::RaftAppend, body, *heartbeat);
         self.next.number += 1;
         Ok(Sent {
             call: call.map_err(|error| Unreachable::new(&error))?,
             number: self.next.number,
+            bytes_before,
             vote: request.vote,
             prev: request.prev_log_id,
             last: request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id),
@@ -140,8 +147,14 @@ impl<'a> Session<'a> {
         }
     }
 
+    /// A follower keeps unanswered entries in its memory, of which it probably has as much as this node.
+    fn may_send_more(&self) -> bool {
+        let unanswered_bytes = self.sent.front().map_or(0, |oldest| self.sent_bytes - oldest.bytes_before);
+        self.sent.len() < UNANSWERED_MAX && unanswered_bytes < self.client.network.rate_limit.flying_bytes_max()
+    }
+
     fn send_new_requests(&mut self, cx: &mut Context<'_>) -> Result<(), RPCError<Types>> {
-        while self.sent.len() < UNANSWERED_MAX
+        while self.may_send_more()
             && let Some(Poll::Ready(request)) = self.requests.as_mut().map(|requests| requests.poll_next_unpin(cx))
         {
             let Some(request) = request else {

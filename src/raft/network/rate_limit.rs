@@ -50,11 +50,15 @@ impl RateLimit {
         self.flying_bytes_max.store((bytes / FLYING_PART).max(FLYING_BYTES_MIN), Relaxed);
     }
 
+    pub(super) fn flying_bytes_max(&self) -> u64 {
+        self.flying_bytes_max.load(Relaxed)
+    }
+
     /// Reserves the memory of a piece. The only piece of a transfer always gets it, so that transfers never wait for each other.
     pub(super) fn reserve(&self, bytes: u64, is_only: bool) -> Option<FlyingPiece<'_>> {
         let flying = self.flying_bytes.fetch_add(bytes, Relaxed) + bytes;
         let piece = FlyingPiece { limit: self, bytes };
-        (is_only || flying <= self.flying_bytes_max.load(Relaxed)).then_some(piece)
+        (is_only || flying <= self.flying_bytes_max()).then_some(piece)
     }
 
     /// Announces a piece of this size, for a link whose rate may have been measured. Waits until it may be sent.

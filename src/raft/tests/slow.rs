@@ -164,3 +164,17 @@ async fn a_replica_that_has_lost_its_snapshot_does_not_open_empty() {
     let opened = Group::open(&hub, GROUP, ReplicaId(follower), &found, Pairs::default()).await;
     assert!(matches!(opened, Err(OpenError::State(_))), "{opened:?}");
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_follower_that_does_not_answer_gets_only_the_entries_that_fit_the_memory() {
+    let (world, [leader, follower, _]) = three(RaftConfig::default()).await;
+    world.nodes[&leader].process.as_ref().unwrap().hub.set_free_memory(0);
+    let before = world.groups[&follower].last_log().index;
+    world.network.block(NodeId(follower), NodeId(leader));
+    for _ in 0..10 {
+        world.write("x", "v".repeat(1_000_000)).await;
+    }
+
+    sleep(SECOND / 2).await;
+    assert_eq!(world.groups[&follower].last_log().index - before, 3);
+}

@@ -22,7 +22,9 @@ use std::{
 use tokio::time::{Instant, Sleep, sleep};
 
 /// Shorter messages reserve nothing, and so never wait.
-pub(crate) const RESERVED_BYTES_MIN: usize = 64 << 10;
+pub(crate) const RESERVED_BYTES_MIN: usize = 16 << 10;
+/// A busy connection is not closed for stalled streams with fewer bytes.
+const STALLED_BYTES_MIN: usize = 64 << 10;
 /// Pings and heartbeats stay below this many bytes. Shorter answers hold no memory worth a connection.
 pub(super) const PROGRESS_BYTES_MIN: usize = 4 << 10;
 /// A connection has stalled after this many heartbeats (5 s) without progress. Only those with a used-up budget count.
@@ -130,7 +132,7 @@ async fn until_still<F: Future>(
 ) {
     let mut moved_before = 0;
     let mut still_checks = 0;
-    while still_checks < STALL_CHECKS && streams.still_bytes(STREAM_STALL_CHECKS) < RESERVED_BYTES_MIN {
+    while still_checks < STALL_CHECKS && streams.still_bytes(STREAM_STALL_CHECKS) < STALLED_BYTES_MIN {
         next_check().await;
         // A connection that is not read gets no new window for its answers either.
         if requests.is_waiting() {
