@@ -92,9 +92,9 @@ impl Options {
             client = client.ca_file(file);
         }
         // There is no option for the token itself, because other users of the machine can see the command line.
-        match (&self.token_file, std::env::var(TOKEN_VARIABLE)) {
+        match (&self.token_file, std::env::var_os(TOKEN_VARIABLE)) {
             (Some(file), _) => client.token_file(file),
-            (None, Ok(token)) if !token.is_empty() => client.token(token),
+            (None, Some(token)) if !token.is_empty() => client.token(token.to_string_lossy()),
             _ => client,
         }
     }

@@ -4,7 +4,7 @@
 //! `EFSCORRUPTED` of ext4 and XFS. `EBADE` stays unknown: it is a wrong checksum in ZFS, but another host's reservation of a SCSI disk.
 
 use rustix::io::Errno;
-use std::{fmt, io};
+use std::{fmt, fs::Metadata, io, path::Path};
 
 /// The class of an error.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -57,6 +57,14 @@ impl StorageFault {
             Errno::INTR | Errno::AGAIN | Errno::BUSY | Errno::NOMEM | Errno::TIMEDOUT | Errno::NOLINK => Self::Passing,
             _ => Self::Unknown,
         }
+    }
+}
+
+/// False only if the system says that there is no such file of this type. After any other error, the use of the path reports it.
+pub fn may_be(path: &Path, has_type: fn(&Metadata) -> bool) -> bool {
+    match path.metadata() {
+        Ok(found) => has_type(&found),
+        Err(error) => !matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory),
     }
 }
 

@@ -25,7 +25,7 @@ mod sums;
 
 use bytes::Bytes;
 use meridian_base::key::NodeId;
-use meridian_env::storage::with_remedy;
+use meridian_env::storage::{may_be, with_remedy};
 use meridian_log::{
     aside,
     inventory::Inventory,
@@ -328,7 +328,9 @@ impl DataDir {
     /// When one cannot be read or is damaged.
     pub fn owners(&self) -> Result<Owners, DataDirError> {
         let mut owners = Owners::default();
-        for part in Part::ALL.into_iter().filter(|part| self.folders[*part as usize].path.is_dir()) {
+        for part in
+            Part::ALL.into_iter().filter(|part| may_be(&self.folders[*part as usize].path, fs::Metadata::is_dir))
+        {
             owners.0[part as usize] = self.read_json_in(part, OWNER_FILE)?;
         }
         Ok(owners)
@@ -388,7 +390,7 @@ impl DataDir {
     /// IO errors with the path. The call can be repeated.
     pub fn move_aside(self, now_ms: u64) -> Result<(), DataDirError> {
         let [top, log, snapshots] = &self.folders;
-        for folder in [&log.path, &snapshots.path].into_iter().filter(|folder| folder.is_dir()) {
+        for folder in [&log.path, &snapshots.path].into_iter().filter(|folder| may_be(folder, fs::Metadata::is_dir)) {
             let listed = fs::read_dir(folder).and_then(|files| files.map(|file| Ok(file?.file_name())).collect());
             let mut names: Vec<OsString> = listed.map_err(io_at(folder))?;
             names.retain(|name| !name.to_string_lossy().starts_with(RESERVE_FILE));
@@ -478,7 +480,7 @@ fn create_private(path: &Path) -> io::Result<()> {
 
 fn move_to_case(folder: &Path, names: &[OsString], now_ms: u64) -> io::Result<()> {
     let case = aside::new_case(folder, now_ms, "node")?;
-    for name in names.iter().filter(|name| folder.join(name).is_file()) {
+    for name in names.iter().filter(|name| may_be(&folder.join(name), fs::Metadata::is_file)) {
         fs::rename(folder.join(name), case.join(name))?;
     }
     File::open(folder)?.sync_all()

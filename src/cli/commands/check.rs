@@ -12,6 +12,7 @@ use crate::{
     output::{Output, print_message},
 };
 use clap::Args;
+use meridian_env::storage::may_be;
 use meridian_proof::{
     check::{self, CheckResult, History, Valid},
     history::{self, Event, RunInfo, SCHEMA},
@@ -78,12 +79,14 @@ fn files(path: &Path) -> Result<Vec<PathBuf>, Failure> {
         return Ok(vec![path.to_owned()]);
     }
     let own = path.join(HISTORY);
-    if own.exists() {
+    if may_be(&own, |found| !found.is_dir()) {
         return Ok(vec![own]);
     }
     let entries = fs::read_dir(path).map_err(|error| unreadable(path, &error))?;
-    let mut files: Vec<PathBuf> =
-        entries.filter_map(|entry| Some(entry.ok()?.path().join(HISTORY))).filter(|file| file.exists()).collect();
+    let folders = entries.collect::<Result<Vec<_>, _>>().map_err(|error| unreadable(path, &error))?;
+    let own = folders.iter().filter(|folder| folder.file_name() != "lost+found");
+    let mut files = Vec::from_iter(own.map(|folder| folder.path().join(HISTORY)));
+    files.retain(|file| may_be(file, |found| !found.is_dir()));
     files.sort();
     if files.is_empty() {
         return Err(unreadable(path, &format!("there is no {HISTORY} in it")));
@@ -127,7 +130,7 @@ fn without_returns(text: Vec<u8>) -> Vec<u8> {
 /// The workload as run.json names it, or as the operations show it.
 fn workload_of(file: &Path, events: &[Event]) -> Result<String, Failure> {
     let beside = file.with_file_name(RUN);
-    if file.file_name().is_some_and(|name| name == HISTORY) && beside.exists() {
+    if file.file_name().is_some_and(|name| name == HISTORY) && may_be(&beside, fs::Metadata::is_file) {
         let bytes = text_file::read_large(&beside).map_err(|error| unreadable(&beside, &error))?;
         let run: RunInfo = serde_json::from_slice(&bytes).map_err(|error| unreadable(&beside, &error))?;
         if run.schema != SCHEMA {

@@ -139,7 +139,8 @@ impl Drill {
     }
 
     fn settings(&self, options: &Options, seed: u64, out: PathBuf) -> Result<Settings, Failure> {
-        let binary = std::env::current_exe()?;
+        let binary =
+            std::env::current_exe().or_else(|error| std::env::args_os().next().map(PathBuf::from).ok_or(error))?;
         let endpoints = if options.given.endpoints { options.endpoints.clone() } else { Vec::new() };
         let is_own = endpoints.is_empty();
         match self.tls.as_deref() {

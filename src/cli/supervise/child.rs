@@ -30,7 +30,6 @@ use rustix::{
 use std::{
     ffi::{OsStr, OsString},
     future::ready,
-    io,
     os::unix::process::{CommandExt as _, ExitStatusExt as _},
     path::PathBuf,
     process::{Command, ExitStatus},
@@ -83,8 +82,10 @@ pub(crate) fn kept_for_this_process() -> OsString {
 }
 
 /// This program, also if its file was replaced meanwhile.
-fn program() -> io::Result<PathBuf> {
-    if cfg!(target_os = "linux") { Ok("/proc/self/exe".into()) } else { std::env::current_exe() }
+fn program() -> anyhow::Result<PathBuf> {
+    let file = std::env::current_exe()
+        .context("mount /proc: without it, the processes of a command cannot be found and stopped")?;
+    Ok(if cfg!(target_os = "linux") { "/proc/self/exe".into() } else { file })
 }
 
 /// Whether the terminal has sent this signal, to the command as well. The command is in the same process group as this

@@ -128,7 +128,7 @@ fn examine(disk: &Disk) -> (Vec<FileSystem>, io::Result<()>) {
     }
     let [top, ..] = &disk.folders;
     let unlocked = || io::Error::other("LOCK is missing, so another process may use it; restart the node");
-    let locked = top.path.join(LOCK_FILE).exists().then_some(()).ok_or_else(unlocked);
+    let locked = top.path.join(LOCK_FILE).try_exists().and_then(|exists| exists.then_some(()).ok_or_else(unlocked));
     match measure::all(disk) {
         Ok(systems) => (systems, checked.and(locked)),
         Err(error) => (Vec::new(), Err(error)),

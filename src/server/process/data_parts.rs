@@ -69,7 +69,7 @@ pub(crate) fn check(
     let [_, log_folder, snapshots_folder] = data.folders();
     let log = UnopenedLog::read(&log_folder.path, scan.begin(&snapshots_folder.path))
         .map_err(StartError::at(&log_folder.path))?;
-    let snapshots = match snapshots_folder.path.is_dir() {
+    let snapshots = match meridian_env::storage::may_be(&snapshots_folder.path, std::fs::Metadata::is_dir) {
         true => snapshot_indexes(&FileSnapshots::for_reading(snapshots_folder.path.clone())),
         false => Ok(Default::default()),
     };

@@ -231,3 +231,22 @@ async fn each_of_twenty_nodes_knows_who_is_alive_also_after_all_have_restarted()
     let replaced = ask(&["node", "replace", &script.ports.address(9)]);
     assert!(replaced.status.success(), "{replaced:?}");
 }
+
+#[test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
+fn a_program_with_an_odd_name_is_found_again_and_quoted() {
+    let script = Script { dir: tempfile::tempdir().unwrap(), ports: Ports::reserve() };
+    // Linux cuts this name inside a letter.
+    let program = script.dir.path().join("my data stores\u{fc}");
+    std::os::unix::fs::symlink(env!("CARGO_BIN_EXE_meridian"), &program).unwrap();
+    let up = script.run_with(
+        &program,
+        &["up", "--nodes", "1", "--replicas", "1", "--base-port", &script.ports.port(0).to_string()],
+    );
+    assert!(up.status.success(), "{up:?}");
+
+    let printed = String::from_utf8(up.stdout).unwrap();
+    let tried = Command::new("bash").args(["-c", printed.lines().last().unwrap()]).output().unwrap();
+    assert!(String::from_utf8_lossy(&tried.stdout).contains("world"), "{tried:?}");
+    assert!(script.ok(&["status"]).contains("runs, pid"));
+}

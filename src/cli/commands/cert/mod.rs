@@ -407,8 +407,12 @@ fn folders_with_certificates(dir: &Path) -> anyhow::Result<Vec<PathBuf>> {
     let mut folders = Vec::new();
     for entry in fs::read_dir(dir).with_context(|| format!("cannot read {}", dir.display()))? {
         let folder = entry?.path();
-        if folder.join(CERTIFICATE).exists() {
-            folders.push(folder);
+        match folder.join(CERTIFICATE).try_exists() {
+            Ok(true) => folders.push(folder),
+            Err(error) if !folder.is_file() => {
+                print_message(&format!("warning: {} is left out: {error}", folder.display()))
+            }
+            _ => {}
         }
     }
     folders.sort_by_key(|folder| (!folder.ends_with(NODES), folder.clone()));

@@ -7,6 +7,7 @@ use super::{
 };
 use crate::{failure::Failure, output::Output};
 use anyhow::Context as _;
+use meridian_env::storage::may_be;
 use std::{
     fs,
     path::{Path, PathBuf},
@@ -54,14 +55,14 @@ pub(super) fn renew(dir: &Path, now: Duration) -> anyhow::Result<Vec<Renewed>> {
 /// The folders of all users, by name.
 pub(super) fn folders(dir: &Path) -> anyhow::Result<Vec<PathBuf>> {
     let users = dir.join(USERS);
-    if !users.is_dir() {
+    if !may_be(&users, fs::Metadata::is_dir) {
         return Ok(Vec::new());
     }
     let mut folders = Vec::new();
     for entry in fs::read_dir(&users).with_context(|| format!("cannot read {}", users.display()))? {
         folders.push(entry?.path());
     }
-    folders.retain(|folder| folder.is_dir());
+    folders.retain(|folder| may_be(folder, fs::Metadata::is_dir));
     folders.sort();
     Ok(folders)
 }

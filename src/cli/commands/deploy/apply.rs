@@ -106,7 +106,7 @@ impl Work {
         let (state, certs) = (&fleet.survey.state, fleet.folder.certs());
         let is_formed = state.cluster_id.is_some();
         ensure!(
-            !is_formed || certs.exists(),
+            !is_formed || certs.try_exists()?,
             "{} is missing; bring it back or run `fetch`, because the nodes trust only its CA",
             certs.display()
         );

@@ -180,19 +180,19 @@ fn fetch_certificates(fleet: &Fleet) -> anyhow::Result<()> {
 
 /// Moves the old folder aside. If the CA is the same, its key and the certificates of users stay in use.
 fn replace_certificates(certs: &Path, new: &Path) -> anyhow::Result<()> {
-    if !certs.exists() {
+    if !certs.try_exists()? {
         return Ok(fs::rename(new, certs)?);
     }
     let authorities = |folder: &Path| read_text(&folder.join("node/ca.crt")).ok();
     let is_same_ca = authorities(certs) == authorities(new);
-    if is_same_ca && certs.join("ca.key").exists() {
+    if is_same_ca && certs.join("ca.key").try_exists()? {
         write_private(&new.join("ca.key"), &read_text(&certs.join("ca.key"))?)?;
     }
     let mut places = (1..=OLD_FOLDERS_MAX).map(|number| certs.with_extension(format!("old-{number}")));
     let old = places.find(|path| !path.exists()).context("move some of the folders certs.old-* away")?;
     fs::rename(certs, &old)?;
     fs::rename(new, certs)?;
-    if is_same_ca && old.join("users").exists() {
+    if is_same_ca && old.join("users").try_exists()? {
         fs::rename(old.join("users"), certs.join("users"))?;
     }
     print_message(&format!("note: the earlier certificates are in {}", old.display()));
