@@ -413,7 +413,7 @@ wipe() {
   down
   for ((i = 1; i <= NODES; i++)); do rm -rf "$(node_dir "$i")"; done
   rm -f "$DIR"/{formed,removed,drained,settings}
-  if rmdir "$DIR" 2>/dev/null; then say "removed $DIR"; else say "removed the cluster; other files stay in $DIR"; fi
+  if rmdir "$DIR" 2>/dev/null; then say "removed $DIR with all rows"; else say "removed the cluster with all rows; other files stay in $DIR"; fi
 }
 
 # Starts the nodes that an interrupted `roll` has left stopped, and resumes the one that it has left drained.

@@ -512,7 +512,7 @@ impl Follower<'_> {
 
     async fn remove_outdated(&self) -> Result<(), BackupError> {
         let Some(keep_ms) = self.options.keep_ms else { return Ok(()) };
-        for id in Timeline::read(self.target).await?.remove_outdated(self.target, keep_ms).await? {
+        for (id, _) in Timeline::read(self.target).await?.remove_outdated(self.target, keep_ms).await?.backups {
             self.report(Report::Removed(id.to_owned())).await;
         }
         Ok(())

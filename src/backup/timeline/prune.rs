@@ -64,10 +64,10 @@ impl Timeline {
     ///
     /// # Errors
     /// As [`Timeline::remove`].
-    pub async fn remove_outdated(&self, target: &Target, keep_ms: u64) -> Result<Vec<&str>, BackupError> {
+    pub async fn remove_outdated(&self, target: &Target, keep_ms: u64) -> Result<Outdated<'_>, BackupError> {
         let outdated = self.outdated(target, keep_ms).await?;
         self.remove(target, &outdated).await?;
-        Ok(outdated.backups.into_iter().map(|(id, _)| id).collect())
+        Ok(outdated)
     }
 
     fn outdated_beside<'a>(&'a self, whole: Option<&'a Summary>, keep_ms: u64) -> Outdated<'a> {

@@ -406,8 +406,15 @@ async fn alter(args: Alter, options: &Options, output: &mut Output) -> Result<()
     for warning in &warnings {
         print_message(&format!("warning: {warning}"));
     }
-    if history_ms.is_some() {
+    if let Some(new_ms) = history_ms {
+        let before = admin.keyspaces().await.unwrap_or_default().into_iter().find(|one| one.name == name);
         keyspace = admin.alter_keyspace(v1::AlterKeyspaceRequest { name: name.clone(), history_ms }).await?.keyspace;
+        if let Some(longer) = before.filter(|before| before.history_ms > new_ms) {
+            print_message(&format!(
+                "the history was {}; the replaced rows beyond the new one are forgotten",
+                history(&longer)
+            ));
+        }
     }
     let keyspace = keyspace.unwrap_or_default();
     match output.format {

@@ -260,8 +260,17 @@ pub async fn run(command: &Command, options: &Options, output: &mut Output) -> R
         }
         Command::Revoke { name, token, anyway } => {
             let user = find(&users, name)?;
-            let (was, user) = (user.version, token.as_ref().map(|token| without_token(user, token)).transpose()?);
-            change(&remote, v1::SetUserRequest { name: name.clone(), user, was, anyway: *anyway }, None).await
+            let left = token.as_ref().map(|token| without_token(user, token)).transpose()?;
+            let request = v1::SetUserRequest { name: name.clone(), user: left, was: user.version, anyway: *anyway };
+            change(&remote, request, None).await?;
+
+            if output.format == Format::Table {
+                print_message(&match token {
+                    Some(id) => format!("revoked the token {id} of {name}"),
+                    None => format!("revoked {name} with all its grants and tokens"),
+                });
+            }
+            Ok(())
         }
     }
 }

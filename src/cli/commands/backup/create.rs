@@ -152,9 +152,12 @@ pub(super) async fn create(args: &Create, options: &Options, output: &mut Output
     }
     if let Some(keep_ms) = keep_ms {
         let timeline = Timeline::read(&target).await?;
-        let removing = timeline.remove_outdated(&target, keep_ms);
-        for id in running::show(&Progress::default(), "", removing).await? {
+        let removed = running::show(&Progress::default(), "", timeline.remove_outdated(&target, keep_ms)).await?;
+        for (id, _) in &removed.backups {
             print_message(&format!("removed {id}"));
+        }
+        if removed.changes_files() > 0 {
+            print_message(&format!("removed {} of changes", counted(removed.changes_files(), "file")));
         }
     }
     if manifest.summary.is_partial && !args.skip_unavailable {

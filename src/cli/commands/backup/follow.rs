@@ -192,7 +192,10 @@ impl Printer<'_> {
                 let line = format!("gap: no moment between {from} and {to} can be restored, because {why}");
                 (json!({ "kind": "gap", "from": from, "time": to, "why": why }), Some(line))
             }
-            Report::Removed(id) => (json!({ "kind": "removed", "id": id }), Some(format!("removed {id}"))),
+            Report::Removed(id) => (
+                json!({ "kind": "removed", "id": id }),
+                Some(format!("removed {id}, and the changes that no kept backup needs")),
+            ),
             Report::Missing(missing) => {
                 print_message(&format!("warning: going on without {}", explain(missing)));
                 (json!({ "kind": "missing", "missing": missing_json(missing) }), None)

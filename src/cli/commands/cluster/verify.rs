@@ -94,7 +94,8 @@ fn print(nodes: &[VerifiedNode], names: &Names, output: &mut Output) -> Result<(
     }
     let bytes = HumanBytes(nodes.iter().map(|node| node.done_bytes).sum());
     let replicas = counted(nodes.iter().map(|node| node.replicas).sum::<u64>(), "replica");
-    let verdict = if damage(nodes).next().is_none() { ": no damage" } else { "" };
+    let is_sound = nodes.iter().all(|node| node.damage.is_empty() && node.unchecked.is_empty());
+    let verdict = if is_sound { ": no damage" } else { "" };
     output.line(&format!("checked {bytes} of files and rows, and compared {replicas}{verdict}"))
 }
 

@@ -165,7 +165,7 @@ impl Deploy {
         let names = Vec::from_iter(state.spec.hosts.iter().map(Host::name)).join(", ");
         if matches!(self.command, Command::Wipe { delete_data: false }) && !self.dry_run {
             return Err(Failure::Usage(format!(
-                "error: this deletes all rows on {names}; to confirm, add --delete-data"
+                "error: this deletes all rows on {names}, and all other files in /var/lib/meridian; to confirm, add --delete-data"
             )));
         }
         if !is_status {
