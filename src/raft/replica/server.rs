@@ -166,7 +166,9 @@ async fn answer(server: Arc<Server>, request: Request) {
 impl Server {
     async fn append(&self, body: RaftDecoder, reply: Reply) -> Result<(), DecodeError> {
         let (request, lease) = messages::decode_append(body)?;
-        if self.is_forked(request.prev_log_id.into_iter().chain(request.entries.iter().map(|entry| entry.log_id))) {
+        let of_leader =
+            request.entries.iter().map(|entry| entry.log_id).chain(request.prev_log_id).chain(request.leader_commit);
+        if self.is_forked(request.vote, of_leader) {
             reply.send(Status::Failed.body());
             return Ok(());
         }
@@ -203,12 +205,13 @@ impl Server {
         Ok(())
     }
 
-    /// Whether the leader has an entry of a later term in the place of one that is committed here. openraft would skip it.
-    fn is_forked(&self, of_leader: impl Iterator<Item = LogId>) -> bool {
+    /// Whether entries of the leader's log rule out the last one that is committed here. openraft would not notice that.
+    fn is_forked(&self, leader: Vote, mut of_leader: impl Iterator<Item = LogId>) -> bool {
         let Some(committed) = self.log.committed() else { return false };
-        let mut overlapping = of_leader.take_while(|entry| entry.index <= committed.index);
-        // A planted bug must reach the checkers that it is there to test.
-        if !overlapping.any(|entry| entry > committed) || plant::is_any_planted() {
+        // Within one log, indexes and terms give the same order.
+        let contradicts = of_leader.any(|entry| entry.index.cmp(&committed.index) != entry.cmp(&committed));
+        // A deposed leader may well have such entries. A planted bug must reach the checkers that it is there to test.
+        if !contradicts || Some(leader) < self.log.vote() || plant::is_any_planted() {
             return false;
         }
 
@@ -323,6 +326,11 @@ impl Server {
 
     async fn piece(&self, from: Replica, body: RaftDecoder, reply: Reply) -> Result<(), DecodeError> {
         let piece = messages::decode_piece(body)?;
+        if self.is_forked(piece.vote, piece.meta.last_log_id.into_iter()) {
+            reply.send(Status::Failed.body());
+            return Ok(());
+        }
+
         reply.send(match self.receiving.take_piece(&self.raft, from, piece).await {
             Ok(body) => body,
             Err(error) => {

@@ -8,7 +8,7 @@ use crate::{
         pieces::PIECE_BYTES,
     },
     storage::intake::{Intake, Place, STALLED_AFTER, Size},
-    types::{SnapshotMeta, Vote},
+    types::{LogId, SnapshotMeta, Vote},
 };
 use meridian_base::{
     feature::Level,
@@ -85,7 +85,11 @@ async fn send_first_piece(world: &World, transfer: u64) -> Status {
         meta: SnapshotMeta::default(),
         content: content.into(),
     };
-    let body = messages::encode_piece(Address { group: GROUP, from: ReplicaId(1), to: ReplicaId(2) }, &piece);
+    send(world, &piece).await
+}
+
+async fn send(world: &World, piece: &SnapshotPiece) -> Status {
+    let body = messages::encode_piece(Address { group: GROUP, from: ReplicaId(1), to: ReplicaId(2) }, piece);
     let endpoint = &world.nodes[&1].process.as_ref().unwrap().hub.endpoint;
     let answer = endpoint.call_while_moving(NodeId(2), Kind::RaftSnapshot, body, 3 * SECOND).await;
     messages::decode_status(answer.unwrap()).unwrap().0
@@ -139,4 +143,25 @@ async fn a_transfer_outlasts_a_disconnection_if_no_other_waits() {
     world.isolate(1);
     sleep(20 * SECOND).await;
     assert_eq!(intake.incoming().running, 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_snapshot_that_would_undo_committed_entries_is_a_fork_unless_its_sender_is_deposed() {
+    let world = World::with_group(3, RaftConfig::default()).await;
+    world.write("x", 1).await;
+    sleep(SECOND).await;
+    let applied = world.groups[&2].applied();
+
+    for (term, is_fork) in [(0, false), (applied.term + 1, true)] {
+        let vote = Vote::new_committed(term, 1);
+        let meta =
+            SnapshotMeta { last_log_id: Some(LogId::new(vote.leader_id, applied.index)), ..SnapshotMeta::default() };
+        let content = bytes::Bytes::new();
+        send(
+            &world,
+            &SnapshotPiece { transfer: term, offset: 0, last: false, snapshot_bytes: None, vote, meta, content },
+        )
+        .await;
+        assert_eq!(world.nodes[&2].process.as_ref().unwrap().hub.fork().is_some(), is_fork);
+    }
 }
