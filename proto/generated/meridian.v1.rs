@@ -740,6 +740,9 @@ pub struct BatchRequest {
     /// the same session and sequence. Needs feature level 4.
     #[prost(bool, tag = "7")]
     pub part: bool,
+    /// For `meridian backup restore`: the rows come from a backup. A partition that has lost all rows accepts only such batches.
+    #[prost(bool, tag = "8")]
+    pub restores: bool,
 }
 /// What became of a batch.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -3381,6 +3384,9 @@ pub struct RecoverPartitionReply {
     /// Commands that bring back from a backup what may be lost.
     #[prost(string, repeated, tag = "5")]
     pub restore_commands: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Whether no replica is left. The partition then begins without rows on `survivor`, and refuses calls until it is restored.
+    #[prost(bool, tag = "6")]
+    pub begins_empty: bool,
 }
 /// What a replica of a partition without a majority holds.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -36,11 +36,11 @@ impl Source {
     pub(crate) fn direct(path: &Path) -> io::Result<Self> {
         #[cfg(target_os = "linux")]
         {
-            use rustix::fs::{Mode, OFlags};
-            match rustix::fs::open(path, OFlags::RDONLY | OFlags::DIRECT | OFlags::CLOEXEC, Mode::empty()) {
-                Err(rustix::io::Errno::INVAL) => {}
+            use std::os::unix::fs::OpenOptionsExt as _;
+            match File::options().read(true).custom_flags(rustix::fs::OFlags::DIRECT.bits().cast_signed()).open(path) {
+                Err(error) if error.kind() == io::ErrorKind::InvalidInput => {}
                 opened => {
-                    let file = File::from(opened?);
+                    let file = opened?;
                     // Only the cache can serve a read that is not aligned.
                     let evicts = file.read_at(&mut [0], 1).is_ok();
                     return Ok(Self { file, is_direct: true, evicts });

@@ -121,7 +121,7 @@ pub use peers::messages::Label;
 pub use peers::starts::REPORT_START_EVERY;
 pub use pressure::Served;
 pub use reshape::merge::merge_partitions;
-pub use reshape::recovery::{Survey, recover_partition, survey_partition};
+pub use reshape::recovery::{RecoverySource, Survey, recover_partition, survey_partition};
 pub use reshape::split::{SplitAt, split_partition};
 pub use saved_map::SaveMap;
 pub use soft_state::PlannerSettings;

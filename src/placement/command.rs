@@ -25,6 +25,7 @@ use super::{
     ended::Sweep,
     map::{Keyspace, Standing},
     policies::{Dropped, SetQuota},
+    recovery::BeginEmpty,
     store_names::RetireStore,
 };
 use bytes::Bytes;
@@ -208,6 +209,9 @@ pub enum Command {
     /// Removes nodes and quotas that [ended](crate::ended) long enough ago.
     #[serde(skip)]
     Sweep(Sweep),
+    /// Gives up all replicas of a partition, and begins it without rows.
+    #[serde(skip)]
+    BeginEmpty(BeginEmpty),
 }
 
 /// Recovers a partition from a single replica, the survivor.

@@ -13,6 +13,7 @@ use super::{
     backups::{MarkKeyspace, ReportBackup},
     ended::{Ended, Sweep},
     policies::{Dropped, Policies, SetQuota},
+    recovery::BeginEmpty,
     store_names::RetireStore,
 };
 use bytes::Bytes;
@@ -85,7 +86,7 @@ pub(super) struct CommandMessage {
     /// Of `Bootstrap`: whether every request needs a token.
     #[prost(bool, tag = "11")]
     pub(super) is_closed: bool,
-    #[prost(oneof = "NewCommand", tags = "3, 4, 10, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24")]
+    #[prost(oneof = "NewCommand", tags = "3, 4, 10, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25")]
     pub(super) new: Option<NewCommand>,
     /// Of `Bootstrap`: whether the new cluster accepts only encrypted connections.
     #[prost(bool, tag = "5")]
@@ -127,6 +128,8 @@ pub(super) enum NewCommand {
     CreateWithLeaderZones(CreateWithLeaderZones),
     #[prost(message, tag = "24")]
     Sweep(Sweep),
+    #[prost(message, tag = "25")]
+    BeginEmpty(BeginEmpty),
 }
 
 /// Lets the cluster accept only encrypted connections.

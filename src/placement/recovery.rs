@@ -9,6 +9,9 @@
 //! 3. That node copies the state of the survivor into the new replica, which then leads a group of its own and reports
 //!    it, as every group does. The planner adds the missing members.
 //!
+//! If [no replica is left](is_all_lost), the new replica counts as its own survivor, and [begins empty](BeginEmpty). The same change
+//! of the map closes the partition until its rows are restored.
+//!
 //! The driver's state keeps a record of each recovery ([`Recovery`]).
 //!
 //! Invariants:
@@ -20,10 +23,12 @@ use super::{
     codec::{self, DecodeError},
     command::{RecoverPartition, Refusal},
     decisions::DecisionRecord,
+    map::Map,
     partition::Partition,
 };
 use bytes::Bytes;
-use meridian_base::key::{DRIVER, NodeId, Replica, ReplicaId};
+use meridian_base::feature::Level;
+use meridian_base::key::{DRIVER, Epoch, NodeId, PartitionId, Replica, ReplicaId};
 use meridian_base::words::{counted, verb};
 use serde::{Deserialize, Serialize};
 use std::{cmp::Reverse, collections::BTreeMap};
@@ -34,6 +39,8 @@ use std::{cmp::Reverse, collections::BTreeMap};
 pub const INDEX_GAP: u64 = 1 << 32;
 /// The term of the new log is this much above the latest term that any surveyed replica has seen, for the same reason.
 pub const TERM_GAP: u64 = 1 << 20;
+/// No log has this many entries after its last change of members: three years of 10,000 entries a second.
+const UNKNOWN_ENTRIES_MAX: u64 = 1 << 40;
 /// Most recoveries that are recorded. The oldest are dropped first.
 pub const RECOVERIES_MAX: usize = 1_024;
 /// A node counts as out of contact if no node in the survey has heard from it for this long.
@@ -89,6 +96,64 @@ pub struct Survivor {
     pub held: SurveyedReplica,
     /// Latest term that any surveyed replica has seen.
     pub term: u64,
+}
+
+/// Begins a partition without rows.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub struct BeginEmpty {
+    #[prost(uint64, tag = "1")]
+    pub(super) partition: u64,
+    /// The epoch of the partition when this was decided.
+    #[prost(uint64, tag = "2")]
+    bounds: u64,
+    #[prost(uint64, tag = "3")]
+    members: u64,
+    /// The node of the new replica.
+    #[prost(uint64, tag = "4")]
+    pub(super) node: u64,
+    /// A position that the lost logs cannot have reached.
+    #[prost(uint64, tag = "5")]
+    last_index: u64,
+    #[prost(uint64, tag = "6")]
+    term: u64,
+    #[prost(uint64, tag = "7")]
+    pub(super) wall_ms: u64,
+}
+
+impl BeginEmpty {
+    /// The feature level that allows it.
+    pub const LEVEL: Level = Level::SEVENTH;
+
+    /// The command that puts the new replica on `node`.
+    #[must_use]
+    pub fn new(map: &Map, partition: &Partition, node: NodeId, wall_ms: u64) -> Self {
+        // Only a recovery raises terms by much, and it takes a version of the map. A split passes the term on.
+        let term = 2 * map.version() * TERM_GAP;
+        let Epoch { bounds, members } = partition.epoch;
+        let last_index = members.saturating_add(UNKNOWN_ENTRIES_MAX);
+        Self { partition: partition.id.0, bounds, members, node: node.0, last_index, term, wall_ms }
+    }
+
+    pub(super) const fn epoch(&self) -> Epoch {
+        Epoch { bounds: self.bounds, members: self.members }
+    }
+
+    pub(super) const fn as_recovery(&self, fresh: ReplicaId) -> RecoverPartition {
+        let Self { last_index, term, wall_ms, .. } = *self;
+        let partition = PartitionId(self.partition);
+        RecoverPartition { partition, epoch: self.epoch(), survivor: fresh, last_term: term, last_index, term, wall_ms }
+    }
+}
+
+/// Whether no replica can give the rows of a partition: each is out of contact, or on one of the nodes that have found it `unreadable`.
+/// Any other replica may only be starting, or lack a permission.
+#[must_use]
+pub fn is_all_lost(partition: &Partition, replies: &BTreeMap<NodeId, SurveyReply>, unreadable: &[NodeId]) -> bool {
+    let is_lost = |replica: Replica| match replies.get(&replica.node) {
+        Some(reply) => reply.held.is_none() && unreadable.contains(&replica.node),
+        None => silence_ms(replies, replica.node).is_none_or(|silence| silence >= SILENT_AFTER_MS),
+    };
+    obstacle(partition).is_empty() && partition.replicas().all(is_lost)
 }
 
 /// Chooses the replica to recover from: the one on `from` if given, else the one whose last entry has the latest
@@ -148,8 +213,7 @@ pub fn choose_survivor(
             shown(&running)
         )),
         (None, _) => impossible(format!(
-            "no replica of it is left that runs, and nothing else holds its rows; start one of {} again, with its data \
-             directory, or drop the keyspace with --now",
+            "no replica of it runs; start one of {} again, with its data directory, or see `meridian cluster doctor`",
             shown(&nodes)
         )),
     }
@@ -188,17 +252,20 @@ impl Recovery {
         let Self { asked, node, fresh, lost } = self;
         let RecoverPartition { survivor, last_term, last_index, wall_ms, partition, .. } = asked;
         let lost: Vec<String> = lost.iter().map(|replica| format!("{} on {}", replica.id, replica.node)).collect();
-        DecisionRecord {
-            wall_ms: *wall_ms,
-            partition: *partition,
-            what: format!("it is recovered without a quorum, from {survivor} on {node} alone, as {fresh}"),
-            why: format!("a user accepted the loss of data and gave up {}", lost.join(", ")),
-            result: format!(
-                "done: {survivor} held the log up to {last_index} of term {last_term}; writes that were acknowledged and \
-                 that it did not hold are lost"
-            ),
-            times: 1,
-        }
+        let why = format!("a user accepted the loss of data and gave up {}", lost.join(", "));
+
+        let (what, result) = if survivor == fresh {
+            (format!("it begins empty on {node}, as {fresh}"), "done: only a backup has its earlier rows".to_owned())
+        } else {
+            (
+                format!("it is recovered without a quorum, from {survivor} on {node} alone, as {fresh}"),
+                format!(
+                    "done: {survivor} held the log up to {last_index} of term {last_term}; writes that were acknowledged and \
+                     that it did not hold are lost"
+                ),
+            )
+        };
+        DecisionRecord { wall_ms: *wall_ms, partition: *partition, what, why, result, times: 1 }
     }
 }
 

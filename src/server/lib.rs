@@ -193,13 +193,7 @@ impl StartError {
         if !is_damage {
             return self.with_writable_folders(config);
         }
-        let data = std::path::absolute(&config.data).unwrap_or_else(|_| config.data.clone());
-        let address = shell_word(&config.advertised_at(config.listen));
-        let mut command = format!("meridian node replace {address} --data {}", shell_word(&data.to_string_lossy()));
-        if !config.join.is_empty() {
-            command += &format!(" --endpoints {}", shell_word(&config.join.join(",")));
-        }
-        Self::Damaged { cause: Box::new(self), command }
+        Self::Damaged { cause: Box::new(self), command: replace_command(config) }
     }
 
     /// Makes the error for the log or the snapshots in this folder.
@@ -207,6 +201,21 @@ impl StartError {
         let path = folder.display().to_string();
         |source| Self::Log { path, source: env::storage::with_remedy(&source) }
     }
+}
+
+/// The data directory, as a word of a command.
+fn data_word(config: &NodeConfig) -> String {
+    shell_word(&std::path::absolute(&config.data).unwrap_or_else(|_| config.data.clone()).to_string_lossy())
+}
+
+/// The command that lets a stopped node begin again in its directory.
+fn replace_command(config: &NodeConfig) -> String {
+    let address = shell_word(&config.advertised_at(config.listen));
+    let mut command = format!("meridian node replace {address} --data {}", data_word(config));
+    if !config.join.is_empty() {
+        command += &format!(" --endpoints {}", shell_word(&config.join.join(",")));
+    }
+    command
 }
 
 fn lines(faults: &[SettingError]) -> String {

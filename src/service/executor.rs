@@ -92,6 +92,8 @@ pub(super) struct Call<'a> {
     pub(super) rules: Rules<'a>,
     /// Whether the partition is the store of etcd's API.
     pub(super) is_etcd: bool,
+    /// Whether it accepts only the batches of a restore.
+    pub(super) is_closed: bool,
     began: Instant,
     pub(super) deadline: Instant,
     reads: &'a ReadStats,
@@ -203,7 +205,12 @@ impl Executor {
         let name = op.keyspace();
         let keyspace = map.keyspace_by_name(name).ok_or_else(|| keyspace_unknown(name))?;
         let in_map = map.partition(id).filter(|partition| partition.keyspace == keyspace.id);
-        let bounds = in_map.ok_or_else(|| self.not_here(id))?.epoch.bounds;
+        let in_map = in_map.ok_or_else(|| self.not_here(id))?;
+        let is_closed = map.is_closed(in_map);
+        if is_closed && !op.is_write() {
+            return Err(rows_lost(id));
+        }
+
         let rules = Rules::new(keyspace, &self.limits);
         Ok(Some(Call {
             node: &self.node,
@@ -213,7 +220,8 @@ impl Executor {
             leases: &self.leases,
             checked: check.and_then(|check| check.result_for(&partition)),
             partition,
-            in_map: InMap { map_version: map.version(), bounds },
+            in_map: InMap { map_version: map.version(), bounds: in_map.epoch.bounds },
+            is_closed,
             rules,
             is_etcd: is_etcd_store(&keyspace.name),
             began,
@@ -337,6 +345,13 @@ pub(crate) fn confirmed(node: &Node, error: Error, deadline: Instant) -> BoxFutu
             Err(unconfirmed) => unconfirmed,
         }
     })
+}
+
+/// The error of a closed partition. Libraries and backups go on to treat it as they did before its recovery.
+#[cold]
+pub(crate) fn rows_lost(id: PartitionId) -> Error {
+    let message = format!("partition {id} has lost all rows, and refuses calls until they are restored");
+    Error::new(Reason::NoQuorum, message).retry_after(500).with("next", "`meridian cluster doctor` prints the command")
 }
 
 /// The error of an ordinary write to the store of etcd's API.

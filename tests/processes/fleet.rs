@@ -222,6 +222,12 @@ impl Fleet {
         killed.iter_mut().for_each(|child| assert!(!child.wait().unwrap().success()));
     }
 
+    /// Whether a node has ended by itself. It can then be started again.
+    pub(crate) fn has_ended(&mut self, index: usize) -> bool {
+        self.nodes[index].take_if(|child| child.try_wait().unwrap().is_some());
+        self.nodes[index].is_none()
+    }
+
     pub(crate) fn kill_all(&mut self) {
         self.kill(0..self.nodes.len());
     }

@@ -3,6 +3,7 @@
 //! | module | tests |
 //! |---|---|
 //! | `fleet`, `turns` | none: they start and stop the processes, and wait for them |
+//! | `advice` | none: it runs the commands that Meridian prints |
 //! | `allocator` | the memory of deleted rows returns to the system |
 //! | `commands` | commands and scripts of users |
 //! | `membership` | how processes start, form a cluster and join it |
@@ -12,6 +13,7 @@
 //! | `traces` | a collector gets the spans of requests |
 //! | `zones` | leaders go to the zones of their keyspace, and backups keep these |
 
+pub(crate) mod advice;
 mod allocator;
 mod commands;
 pub(crate) mod etcd_json;

@@ -1,6 +1,11 @@
 //! Encrypted clusters of processes: commands of operators and users, and what strangers could learn.
 
-use super::fleet::{Fleet, PATIENCE, eventually, meridian};
+use super::{
+    advice::command_in,
+    fleet::{Fleet, PATIENCE, eventually, meridian},
+    membership::replace::copy,
+    storage::host::shows,
+};
 use bytes::Bytes;
 use futures_util::TryStreamExt as _;
 use http::Request;
@@ -181,6 +186,41 @@ async fn tokens_stay_valid_while_the_ca_is_replaced_again_and_again() {
     }
     let named: std::collections::BTreeSet<_> = tokens.iter().map(|token| token.split('.').nth(3).unwrap()).collect();
     assert_eq!(named.len(), 3, "new tokens name the new CA");
+}
+
+#[tokio::test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
+async fn a_client_certificate_that_expires_is_renewed_as_advised() {
+    let cluster = Encrypted::start(1, &[]).await;
+    let certs = cluster.certs.path().join("certs");
+    let own = certs.join("program");
+    copy(&cluster.folder(), &own);
+    let key_in = |path: PathBuf| rcgen::KeyPair::from_pem(&fs::read_to_string(path).unwrap()).unwrap();
+
+    // `meridian cert` makes no certificate for a week.
+    let ca_key = key_in(certs.join("ca.key"));
+    let digest = <sha2::Sha256 as sha2::Digest>::digest(rcgen::PublicKeyData::subject_public_key_info(&ca_key));
+    let mut ca = rcgen::CertificateParams::default();
+    ca.distinguished_name.push(
+        rcgen::DnType::CommonName,
+        format!("Meridian CA {:08x}", u32::from_be_bytes(*digest.first_chunk().unwrap())),
+    );
+    let mut short = rcgen::CertificateParams::new([NODE_NAME.to_owned()]).unwrap();
+    short.distinguished_name.push(rcgen::DnType::CommonName, NODE_NAME);
+    short.not_after = rcgen::date_time_ymd(1970, 1, 8) + std::time::UNIX_EPOCH.elapsed().unwrap();
+    let signed = short.signed_by(&key_in(own.join("tls.key")), &rcgen::Issuer::new(ca, ca_key)).unwrap();
+    fs::write(own.join("tls.crt"), signed.pem()).unwrap();
+
+    let doctor = || text(&cluster.fleet.run(&["cluster", "doctor", "--tls", own.to_str().unwrap()]));
+    let program = cluster.builder().tls_dir(&own).connect().await.unwrap();
+    shows("cert renew", doctor).await;
+    cluster.fleet.follow(&command_in(&doctor(), "cert renew").replace("DIR", certs.to_str().unwrap()));
+    drop(program);
+    eventually(PATIENCE, "the end of the warning", || async {
+        let said = doctor();
+        if said.contains("no problems") && !said.contains("cert renew") { Ok(()) } else { Err(said) }
+    })
+    .await;
 }
 
 #[tokio::test]

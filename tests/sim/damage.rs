@@ -30,6 +30,8 @@ crate::scenarios! {
     a_replica_that_cannot_open_is_made_again,
     without_a_sound_majority_nothing_is_deleted_and_the_operator_chooses,
     with_repairs_off_a_wrong_replica_stops_and_waits_for_an_order,
+    a_replica_with_sound_files_is_never_given_up_for_an_empty_one,
+    the_repair_of_an_older_node_counts_as_damage,
     checks_wake_no_sleeping_group,
     repeated_damage_names_the_machine_also_after_a_restart,
 }
@@ -339,6 +341,42 @@ fn with_repairs_off_a_wrong_replica_stops_and_waits_for_an_order() {
         assert_eq!(Vec::from_iter(found.iter().map(|node| node.incidents.len())), [0, 1, 1]);
         assert_whole(&world).await;
         assert_eq!(replaced(&world, id, &before), [2]);
+    });
+}
+
+fn a_replica_with_sound_files_is_never_given_up_for_an_empty_one() {
+    let verify_settings = VerifySettings { repair: false, ..VerifySettings::default() };
+    simulate(1, Settings { verify: verify_settings, ..Settings::default() }, async |world| {
+        let id = filled(&world, 3).await;
+        (1..=3).for_each(|n| assert!(change_row(&world, n, KEYSPACE, &"1".into(), false)));
+        sleep(2 * ONE_ROUND).await;
+        world.on(1, survey_partition(&world.node(1), id, None)).await.unwrap_err();
+
+        let action = finding(&world, 1, &[Kind::ReplicaDamaged]).unwrap().action;
+        assert!(action.ends_with("`meridian cluster verify --repair`"), "{action}");
+        verify(&world, 1, true).await;
+        assert_whole(&world).await;
+    });
+}
+
+fn the_repair_of_an_older_node_counts_as_damage() {
+    let older = meridian_base::feature::Level::FIFTH;
+    simulate(1, Settings { feature_level: older, ..Settings::default() }, async |world| {
+        let id = filled(&world, 3).await;
+        let before = members(&world, id);
+        world.network().set_highest_level(NodeId(3), older);
+        let applied = world.node(3).partition(id).unwrap().group().applied().index;
+        for n in [1, 2] {
+            world.node(n).ask_older_nodes_by(Box::new(move |_| Box::pin(async move { [(id, (applied, 7))].into() })));
+        }
+
+        for _ in 0..30 {
+            verify(&world, 1, true).await;
+            sleep(Duration::from_secs(1)).await;
+        }
+        assert_eq!(replaced(&world, id, &before), [3]);
+        let found = verify(&world, 1, true).await;
+        assert!(found.iter().flat_map(|node| &node.incidents).any(|one| one.is_repaired), "{found:?}");
     });
 }
 

@@ -2007,8 +2007,10 @@ type RecoverPartitionReply struct {
 	Losses []string `protobuf:"bytes,4,rep,name=losses,proto3" json:"losses,omitempty"`
 	// Commands that bring back from a backup what may be lost.
 	RestoreCommands []string `protobuf:"bytes,5,rep,name=restore_commands,json=restoreCommands,proto3" json:"restore_commands,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// Whether no replica is left. The partition then begins without rows on `survivor`, and refuses calls until it is restored.
+	BeginsEmpty   bool `protobuf:"varint,6,opt,name=begins_empty,json=beginsEmpty,proto3" json:"begins_empty,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *RecoverPartitionReply) Reset() {
@@ -2074,6 +2076,13 @@ func (x *RecoverPartitionReply) GetRestoreCommands() []string {
 		return x.RestoreCommands
 	}
 	return nil
+}
+
+func (x *RecoverPartitionReply) GetBeginsEmpty() bool {
+	if x != nil {
+		return x.BeginsEmpty
+	}
+	return false
 }
 
 // What a replica of a partition without a majority holds.
@@ -7344,13 +7353,14 @@ const file_meridian_v1_admin_proto_rawDesc = "" +
 	"\x17RecoverPartitionRequest\x12\x1c\n" +
 	"\tpartition\x18\x01 \x01(\x04R\tpartition\x12(\n" +
 	"\x10accept_data_loss\x18\x02 \x01(\bR\x0eacceptDataLoss\x12\x12\n" +
-	"\x04from\x18\x03 \x01(\x04R\x04from\"\xce\x01\n" +
+	"\x04from\x18\x03 \x01(\x04R\x04from\"\xf1\x01\n" +
 	"\x15RecoverPartitionReply\x12\x1c\n" +
 	"\trecovered\x18\x01 \x01(\bR\trecovered\x12\x1a\n" +
 	"\bsurvivor\x18\x02 \x01(\x04R\bsurvivor\x128\n" +
 	"\breplicas\x18\x03 \x03(\v2\x1c.meridian.v1.SurveyedReplicaR\breplicas\x12\x16\n" +
 	"\x06losses\x18\x04 \x03(\tR\x06losses\x12)\n" +
-	"\x10restore_commands\x18\x05 \x03(\tR\x0frestoreCommands\"\xdc\x01\n" +
+	"\x10restore_commands\x18\x05 \x03(\tR\x0frestoreCommands\x12!\n" +
+	"\fbegins_empty\x18\x06 \x01(\bR\vbeginsEmpty\"\xdc\x01\n" +
 	"\x0fSurveyedReplica\x12\x18\n" +
 	"\areplica\x18\x01 \x01(\x04R\areplica\x12\x12\n" +
 	"\x04node\x18\x02 \x01(\x04R\x04node\x12\x12\n" +

@@ -1414,7 +1414,9 @@ type BatchRequest struct {
 	Transaction *TransactRequest `protobuf:"bytes,6,opt,name=transaction,proto3" json:"transaction,omitempty"`
 	// For nodes and the client library, with a `Route`: this is one write of a batch that is not atomic. The other writes have
 	// the same session and sequence. Needs feature level 4.
-	Part          bool `protobuf:"varint,7,opt,name=part,proto3" json:"part,omitempty"`
+	Part bool `protobuf:"varint,7,opt,name=part,proto3" json:"part,omitempty"`
+	// For `meridian backup restore`: the rows come from a backup. A partition that has lost all rows accepts only such batches.
+	Restores      bool `protobuf:"varint,8,opt,name=restores,proto3" json:"restores,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1494,6 +1496,13 @@ func (x *BatchRequest) GetTransaction() *TransactRequest {
 func (x *BatchRequest) GetPart() bool {
 	if x != nil {
 		return x.Part
+	}
+	return false
+}
+
+func (x *BatchRequest) GetRestores() bool {
+	if x != nil {
+		return x.Restores
 	}
 	return false
 }
@@ -4515,7 +4524,7 @@ const file_meridian_v1_kv_proto_rawDesc = "" +
 	"\x06delete\x18\x02 \x01(\v2\x1a.meridian.v1.DeleteRequestH\x00R\x06delete\x12K\n" +
 	"\x0fcompare_and_set\x18\x03 \x01(\v2!.meridian.v1.CompareAndSetRequestH\x00R\rcompareAndSet\x12=\n" +
 	"\tincrement\x18\x04 \x01(\v2\x1d.meridian.v1.IncrementRequestH\x00R\tincrementB\x04\n" +
-	"\x02op\"\xa3\x02\n" +
+	"\x02op\"\xbf\x02\n" +
 	"\fBatchRequest\x12\x1a\n" +
 	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\x12,\n" +
 	"\x05items\x18\x02 \x03(\v2\x16.meridian.v1.BatchItemR\x05items\x12\x16\n" +
@@ -4523,7 +4532,8 @@ const file_meridian_v1_kv_proto_rawDesc = "" +
 	"\asession\x18\x04 \x01(\v2\x19.meridian.v1.WriteSessionR\asession\x12(\n" +
 	"\x10answer_bytes_max\x18\x05 \x01(\x04R\x0eanswerBytesMax\x12>\n" +
 	"\vtransaction\x18\x06 \x01(\v2\x1c.meridian.v1.TransactRequestR\vtransaction\x12\x12\n" +
-	"\x04part\x18\a \x01(\bR\x04part\"\x97\x01\n" +
+	"\x04part\x18\a \x01(\bR\x04part\x12\x1a\n" +
+	"\brestores\x18\b \x01(\bR\brestores\"\x97\x01\n" +
 	"\n" +
 	"BatchReply\x12\x18\n" +
 	"\aapplied\x18\x01 \x01(\bR\aapplied\x121\n" +

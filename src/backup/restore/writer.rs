@@ -130,7 +130,13 @@ impl Writer<'_> {
         }
         let send = |atomic| {
             let items = live().map(|row| put(row, now_ms)).collect();
-            let batch = v1::BatchRequest { keyspace: self.keyspace.to_owned(), items, atomic, ..Default::default() };
+            let batch = v1::BatchRequest {
+                keyspace: self.keyspace.to_owned(),
+                items,
+                atomic,
+                restores: true,
+                ..Default::default()
+            };
             self.cluster.client.run(Op::Write(batch), self.cluster.deadline)
         };
         // An atomic batch is one write, and costs much less. It needs one partition, in which all its keys are free.

@@ -143,7 +143,8 @@ impl<C: Caller> Router<C> {
             let count = at_once.saturating_sub(items_in_flight).min(waiting.len());
             items_in_flight += count;
             let next = waiting.by_ref().take(count);
-            let writes = next.map(|(index, item)| (index, write_of(&batch.keyspace, item, room, session)));
+            let writes =
+                next.map(|(index, item)| (index, write_of(&batch.keyspace, item, room, session, batch.restores)));
             for job in jobs_of(&self.routing().look(), keyspace, writes) {
                 jobs.push(self.run_job(keyspace, job, deadline));
             }
@@ -250,10 +251,16 @@ fn jobs_of<'a>(map: &Map, keyspace: KeyspaceInfo, writes: impl Iterator<Item = (
 }
 
 /// The request for one item of a batch that is not atomic. `room` and `session` are those of [`alone`].
-fn write_of(name: &str, item: v1::BatchItem, room: Option<u64>, session: Option<&v1::WriteSession>) -> Op {
+fn write_of(
+    name: &str,
+    item: v1::BatchItem,
+    room: Option<u64>,
+    session: Option<&v1::WriteSession>,
+    restores: bool,
+) -> Op {
     let room = room.filter(|_| returns_previous(&item));
-    if room.is_some() || session.is_some() {
-        return Op::Write(alone(name, item, room, session));
+    if room.is_some() || session.is_some() || restores {
+        return Op::Write(v1::BatchRequest { restores, ..alone(name, item, room, session) });
     }
     let keyspace = name.to_owned();
     let session = None;
@@ -300,8 +307,8 @@ fn alone(
         atomic: true,
         session: session.cloned(),
         answer_bytes_max: room.map_or(0, |room| room.max(1)),
-        transaction: None,
         part: session.is_some(),
+        ..Default::default()
     }
 }
 

@@ -110,6 +110,15 @@ impl Store {
         State { bounds, table, sessions, applied: 0, last_version: 0, extra: None, records }.into()
     }
 
+    /// An empty store in place of one that was lost before `now`. It refuses reads of earlier times.
+    #[must_use]
+    pub fn after_loss(config: StoreConfig, now: Version) -> Self {
+        let mut store = Self::new(config);
+        store.state.last_version = now;
+        store.state.table.forget_removals(now);
+        store
+    }
+
     /// Reads one row.
     ///
     /// # Errors

@@ -88,6 +88,11 @@ impl Incidents {
         tracing::info!(kind = place.kind(), "repaired: {}", incident.what);
         metrics::counter!(telemetry::DAMAGE_REPAIRED_TOTAL, "kind" => place.kind()).increment(1);
         self.repairs += 1;
+        self.remember(incident);
+    }
+
+    /// Lists a repair for the runs of `meridian cluster verify`.
+    pub(crate) fn remember(&mut self, incident: Incident) {
         if self.repaired.len() == REPAIRED_MAX {
             self.repaired.pop_front();
         }

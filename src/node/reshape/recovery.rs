@@ -1,4 +1,4 @@
-//! Recovery: after a partition has lost its quorum for good, it continues from one replica that is left.
+//! Recovery: after a partition has lost its quorum for good, it continues from one replica that is left, or from none.
 //!
 //! An operator asks any node, which works in three steps:
 //!
@@ -26,7 +26,7 @@ use meridian_env as env;
 use meridian_kv as kv;
 use meridian_placement::{
     self as placement, Command, Map, Phase, RecoverPartition,
-    recovery::{SurveyReply, SurveyedReplica, Survivor, choose_survivor},
+    recovery::{BeginEmpty, SurveyReply, SurveyedReplica, Survivor, choose_survivor, is_all_lost},
 };
 use meridian_raft::{self as raft, LogPosition, Machine as _, Role};
 use meridian_transport::{
@@ -62,8 +62,28 @@ pub struct Survey {
     pub partition: placement::Partition,
     /// The replies of the nodes.
     pub replies: BTreeMap<NodeId, SurveyReply>,
-    /// The replica to continue from.
-    pub choice: Survivor,
+    /// How it continues.
+    pub choice: RecoverySource,
+}
+
+/// The first state of a recovered partition.
+#[derive(Clone, Copy, Debug)]
+pub enum RecoverySource {
+    /// That of a replica.
+    Survivor(Survivor),
+    /// No rows, on this node.
+    Empty(NodeId),
+}
+
+impl RecoverySource {
+    /// The node of the new replica.
+    #[must_use]
+    pub const fn node(&self) -> NodeId {
+        match self {
+            Self::Survivor(chosen) => chosen.survivor.node,
+            Self::Empty(node) => *node,
+        }
+    }
 }
 
 /// What this node knows about a partition.
@@ -108,7 +128,7 @@ async fn survey_node(node: &Node, of: NodeId, id: PartitionId) -> Option<(NodeId
 ///
 /// # Errors
 /// `INVALID_FIELD` if there is no such partition, if it may have a quorum or is being split or merged, or if no replica
-/// is left. `NO_QUORUM` if the placement driver has no quorum, because it must decide a recovery.
+/// runs yet. `NO_QUORUM` if the placement driver has no quorum, because it must decide a recovery.
 pub async fn survey_partition(node: &Node, id: PartitionId, from: Option<NodeId>) -> Result<Survey, Error> {
     let map = node.routing.map();
     let partition = map.partition(id).cloned().ok_or_else(|| {
@@ -129,8 +149,43 @@ pub async fn survey_partition(node: &Node, id: PartitionId, from: Option<NodeId>
         );
         return Err(Error::new(Reason::NoQuorum, message).outcome(Outcome::NotApplied));
     }
-    let choice = choose_survivor(&partition, &replies, from, &unsound(node, &map, &partition, from))?;
+
+    let choice = match node_for_empty(node, &map, &partition, &replies).filter(|_| from.is_none()) {
+        Some(host) => {
+            let what =
+                format!("no replica of {id} is left; start one of its nodes if you can, because beginning it empty");
+            node.feature_level().require(BeginEmpty::LEVEL, &what)?;
+            RecoverySource::Empty(host)
+        }
+        None => RecoverySource::Survivor(choose_survivor(
+            &partition,
+            &replies,
+            from,
+            &unsound(node, &map, &partition, from),
+        )?),
+    };
     Ok(Survey { partition, replies, choice })
+}
+
+/// The node on which a partition begins empty. `None`: a replica may still have its rows.
+fn node_for_empty(
+    node: &Node,
+    map: &Map,
+    partition: &placement::Partition,
+    replies: &BTreeMap<NodeId, SurveyReply>,
+) -> Option<NodeId> {
+    let facts = health::node_facts(node, map);
+    let unreadable = placement::diagnosis::View::new(map, &facts, &BTreeSet::new()).unreadable(partition);
+    if !is_all_lost(partition, replies, &unreadable) {
+        return None;
+    }
+
+    // The node of an old replica is in the right zone, and had the memory for the rows.
+    let takes_replicas = |host: &NodeId| {
+        let is_full = facts.nodes.get(host).is_some_and(|known| known.is_full || known.is_disk_full);
+        !is_full && map.standing_of(*host).is_some_and(|standing| standing.takes_replicas())
+    };
+    replies.keys().copied().max_by_key(|host| (takes_replicas(host), unreadable.contains(host)))
 }
 
 /// The nodes whose replicas make no quorum, although they run. Of replicas that differ, the operator must have chosen one.
@@ -150,21 +205,28 @@ fn unsound(node: &Node, map: &Map, partition: &placement::Partition, chosen: Opt
 /// # Errors
 /// When the placement driver refuses or does not answer. After `DEADLINE_EXCEEDED` the recovery continues.
 pub async fn recover_partition(node: &Node, survey: &Survey, deadline: Instant) -> Result<(), Error> {
-    let Survey { partition, choice: Survivor { survivor, held, term }, .. } = survey;
-    let request = RecoverPartition {
-        partition: partition.id,
-        epoch: partition.epoch,
-        survivor: survivor.id,
-        last_term: held.last_term,
-        last_index: held.last_index,
-        term: *term,
-        wall_ms: node.clock.wall_ms(),
+    let Survey { partition, choice, .. } = survey;
+    let command = match *choice {
+        RecoverySource::Empty(host) => {
+            Command::BeginEmpty(BeginEmpty::new(&node.routing.map(), partition, host, node.now_ms()))
+        }
+        RecoverySource::Survivor(Survivor { survivor, held, term }) => Command::RecoverPartition(RecoverPartition {
+            partition: partition.id,
+            epoch: partition.epoch,
+            survivor: survivor.id,
+            last_term: held.last_term,
+            last_index: held.last_index,
+            term,
+            wall_ms: node.clock.wall_ms(),
+        }),
     };
-    tracing::warn!(partition = %partition.id, %survivor.node, ?held, "recovering a partition; data may be lost");
-    let new = match node.driver().execute(&Command::RecoverPartition(request), deadline).await? {
-        placement::Reply::Recovering { replica } => Replica { id: replica, node: survivor.node },
+
+    tracing::warn!(partition = %partition.id, ?choice, "recovering a partition; data may be lost");
+    let new = match node.driver().execute(&command, deadline).await? {
+        placement::Reply::Recovering { replica } => Replica { id: replica, node: choice.node() },
         other => return Err(Error::new(Reason::Internal, format!("the placement driver answered {other:?}"))),
     };
+
     loop {
         let seen = node.routing.changes();
         let map = node.routing.map();
@@ -200,6 +262,16 @@ pub(crate) async fn rebuild_replica(
     let (id, Phase::Recovering(from, term)) = (partition.id, partition.phase) else { return Ok(()) };
     let replicas = &node.replicas;
     let io = |error: std::io::Error| Error::new(reason_of(&error), format!("{from} of {id}: {error}"));
+    let at = LogPosition { index: partition.epoch.members, term };
+    if from == replica.id {
+        if !replicas.has_voted(id, replica.id) {
+            let store = kv::Store::after_loss(config, node.stamp());
+            let machine = PartitionMachine::new(store, Arc::clone(&replicas.new_children));
+            seed(node, partition, replica, at, machine).await.map_err(io)?;
+        }
+        return Ok(());
+    }
+
     if let Some(running) = replicas.remove(id) {
         replicas.shut_down(running.group()).await.inspect_err(|_| replicas.put_back(&running)).map_err(io)?;
     }
@@ -207,7 +279,7 @@ pub(crate) async fn rebuild_replica(
         let found = replicas.recovered(id, from).unwrap_or_default();
         let raft::Storage { engine, snapshots } = &replicas.raft.storage;
         let machine = PartitionMachine::new(kv::Store::new(config), Arc::clone(&replicas.new_children));
-        let (mut machine, last) =
+        let (machine, last) =
             raft::recover_machine(&**engine, snapshots, id, from, &found, machine).await.map_err(io)?;
         // The old replica's log is removed below. It may be the only place from which its children can be created
         // again.
@@ -219,17 +291,27 @@ pub(crate) async fn rebuild_replica(
                 format!("a partition that was split from {id} is not durable yet"),
             ));
         }
-        let at = LogPosition { index: partition.epoch.members, term };
-        machine.reset_bounds(at.index, partition.span.clone(), partition.epoch.bounds);
-        let rows = machine.store().rows();
-        let seed = raft::Seed::new(&[replica], replica.id, at).map_err(io)?;
-        let seeded = raft::seed(&replicas.raft.storage, id, replica.id, &seed, &mut machine).await;
-        replicas.set_recovered(id, replica.id, seeded.map_err(io)?);
+        let rows = seed(node, partition, replica, at, machine).await.map_err(io)?;
         tracing::warn!(partition = %id, %from, ?last, rows, map = map.version(), "the partition continues from this node");
     }
     raft::destroy_stored(&replicas.raft.storage, id, from).await.map_err(io)?;
     replicas.forget_recovered(id, from);
     Ok(())
+}
+
+/// Stores the first state of a recovered partition. Returns the number of its rows.
+async fn seed(
+    node: &Node,
+    partition: &placement::Partition,
+    replica: Replica,
+    at: LogPosition,
+    mut machine: PartitionMachine,
+) -> std::io::Result<u64> {
+    machine.reset_bounds(at.index, partition.span.clone(), partition.epoch.bounds);
+    let seed = raft::Seed::new(&[replica], replica.id, at)?;
+    let seeded = raft::seed(&node.replicas.raft.storage, partition.id, replica.id, &seed, &mut machine).await?;
+    node.replicas.set_recovered(partition.id, replica.id, seeded);
+    Ok(machine.store().rows())
 }
 
 #[cfg(test)]

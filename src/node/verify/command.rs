@@ -128,7 +128,7 @@ fn answer(node: &Node, question: Question) -> Verified {
 }
 
 /// Describes a difference that no other node reports as its own damage.
-fn difference(node: &Node, id: PartitionId, minority: &[Replica]) -> Option<Incident> {
+pub(super) fn difference(node: &Node, id: PartitionId, minority: &[Replica]) -> Option<Incident> {
     let what = if minority.is_empty() {
         format!("the replicas of {id} differ, and no majority agrees")
     } else {

@@ -1,8 +1,9 @@
 //! Writes damaged files again from memory. That needs no other node, so it also works if the files of all nodes are damaged.
 
 use crate::{damage::incidents::Place, parts::Node};
+use meridian_base::key::PartitionId;
 use meridian_env as env;
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::task::JoinHandle;
 
 /// Pause after an attempt. It can fail on a full disk, or while the child of a split still needs the log.
@@ -26,6 +27,11 @@ pub(super) fn note_damage(node: &Node) {
     }
 }
 
+/// The snapshots that the system has refused. A full disk has a finding of its own, but the node cannot measure quotas and inodes.
+pub(super) fn unwritten_snapshots(node: &Node) -> BTreeMap<PartitionId, String> {
+    if node.admission.is_disk_full() { BTreeMap::new() } else { node.replicas.raft.unwritten_snapshots() }
+}
+
 /// Repairs one file at a time, because the disk is sure to have room for only one more snapshot.
 #[derive(Default)]
 pub(super) struct Repairs(Option<JoinHandle<()>>);
@@ -34,10 +40,10 @@ impl Repairs {
     pub(super) fn look(&mut self, node: &Arc<Node>) {
         note_damage(node);
         let mut places = node.damage.incidents.lock().places();
-        places.retain(|place| !matches!(place, Place::Replica(..)));
+        places.retain(|place| !matches!(place, Place::Replica(..)) && node.damage.may_repair());
         // Only a snapshot that succeeds ends this finding, and none may be due any more.
-        places.extend(node.replicas.raft.unwritten_snapshots().into_keys().map(Place::Snapshot));
-        if !places.is_empty() && node.damage.may_repair() && self.0.as_ref().is_none_or(JoinHandle::is_finished) {
+        places.extend(unwritten_snapshots(node).into_keys().map(Place::Snapshot));
+        if !places.is_empty() && self.0.as_ref().is_none_or(JoinHandle::is_finished) {
             self.0 = Some(env::spawn(attempt(Arc::clone(node), places)));
         }
     }

@@ -5,7 +5,7 @@
 //! 3. When the map no longer has it, `follow_map` destroys it.
 //! 4. The planner gives the partition a new replica, on this node or on another.
 
-use super::digests::knows_checks;
+use super::{command::difference, digests::knows_checks};
 use crate::{
     damage::{
         incidents::Place,
@@ -89,14 +89,19 @@ impl Rebuilds {
             return self.kept.iter().for_each(|key| empty_in_place(node, *key));
         }
         let deadline = Instant::now() + REMOVALS_DEADLINE;
-        for command in self.next_steps(node) {
+        for (id, replica, command) in self.next_steps(node) {
             let answer = node.driver().execute(&command, deadline).await;
             tracing::info!(?command, ?answer, "a damaged replica is to leave its group");
+
+            // Its own node is too old to report that.
+            if let Some(incident) = difference(node, id, &[replica]).filter(|_| answer.is_ok()) {
+                node.damage.incidents.lock().remember(incident);
+            }
         }
     }
 
     /// Ends the incidents that are over, and returns the removals that are due.
-    fn next_steps(&self, node: &Node) -> Vec<Command> {
+    fn next_steps(&self, node: &Node) -> Vec<(PartitionId, Replica, Command)> {
         let damaged = damaged_replicas(node);
         let mut leaving = of_older_nodes(node);
         if damaged.is_empty() && leaving.is_empty() {
@@ -114,11 +119,9 @@ impl Rebuilds {
         if node.damage.may_repair() {
             leaving.extend(self.kept.iter().map(|(id, replica)| (*id, Replica { id: *replica, node: node.id() })));
         }
-        leaving
-            .into_iter()
-            .filter_map(|(id, replica)| view.removal_of(map.partition(id)?, replica))
-            .map(Command::Step)
-            .collect()
+
+        let removal = |(id, replica)| Some((id, replica, Command::Step(view.removal_of(map.partition(id)?, replica)?)));
+        leaving.into_iter().filter_map(removal).collect()
     }
 }
 

@@ -1,5 +1,6 @@
 //! Puts the state of the checks into the node's condition and its metrics, and counts damage over restarts.
 
+use super::files::unwritten_snapshots;
 use crate::{
     damage::{incidents::Place, stopped::Cause},
     parts::Node,
@@ -9,6 +10,7 @@ use meridian_env as env;
 use meridian_placement::diagnosis::{Checks, Difference, Kind};
 use meridian_telemetry as telemetry;
 use std::time::Duration;
+use tokio::time::Instant;
 
 /// Most damaged files in the condition.
 const FILES_MAX: usize = 2;
@@ -19,6 +21,8 @@ const TIMES_NAME: &str = "damage";
 const TIMES_MAX: usize = 100;
 /// An incident counts as recent for a week.
 const RECENT_MS: u64 = 7 * 24 * 3_600_000;
+/// One event can damage many files. So the incidents within this time count once.
+const ONE_EVENT: Duration = Duration::from_secs(60);
 
 /// To be called before each ping.
 pub(crate) fn publish(node: &Node) {
@@ -43,6 +47,8 @@ pub(crate) fn publish(node: &Node) {
     let mut stopped = damage.stopped.all();
     stopped.retain(|_, one| one.cause != Cause::Unusable);
     checks.stopped = stopped.keys().take(LISTED_MAX).map(|(id, _)| id.0).collect();
+    let unreadable = stopped.iter().filter(|(_, one)| one.cause == Cause::CannotOpen);
+    checks.unreadable = unreadable.take(LISTED_MAX).map(|((id, _), _)| id.0).collect();
     checks.cause = stopped.into_values().next().map(|first| first.what).unwrap_or_default();
     for (id, minority) in damage.differences.lock().iter().take(LISTED_MAX) {
         let replicas = minority.iter().map(|replica| Some(replica.id.0)).chain(minority.is_empty().then_some(None));
@@ -56,12 +62,7 @@ pub(crate) fn publish(node: &Node) {
 
 fn report_unusable_files(node: &Node) {
     let of_scrub = node.damage.runs.lock().file_error.clone();
-    let cause = node
-        .damage
-        .stopped
-        .unusable()
-        .or(of_scrub)
-        .or_else(|| node.replicas.raft.unwritten_snapshots().into_values().next());
+    let cause = node.damage.stopped.unusable().or(of_scrub).or_else(|| unwritten_snapshots(node).into_values().next());
     node.set_host_fault(Kind::FilesUnusable, cause.as_deref().filter(|_| node.lost_files().is_none()));
 }
 
@@ -70,18 +71,22 @@ fn report_unusable_files(node: &Node) {
 pub(super) struct Recent {
     /// The newest first. `None` before the first look.
     times_ms: Option<Vec<u64>>,
-    /// How many incidents of this process are among them.
+    /// How many incidents of this process they cover.
     noted: u64,
+    /// When this process has last added one.
+    noted_at: Option<Instant>,
 }
 
 impl Recent {
     pub(super) fn look(&mut self, node: &Node) {
         let times_ms = self.times_ms.get_or_insert_with(|| begin(node));
         let found = node.damage.incidents.lock().found();
-        if found > self.noted {
-            times_ms.splice(0..0, (self.noted..found).map(|_| node.now_ms()));
+        let is_new = std::mem::replace(&mut self.noted, found) < found;
+
+        if is_new && self.noted_at.is_none_or(|at| at.elapsed() >= ONE_EVENT) {
+            self.noted_at = Some(Instant::now());
+            times_ms.insert(0, node.now_ms());
             times_ms.truncate(TIMES_MAX);
-            self.noted = found;
             let value = times_ms.iter().flat_map(|ms| ms.to_le_bytes()).collect();
             if let Err(error) = env::blocking(|| node.storage().engine.put_meta(TIMES_NAME, value)) {
                 tracing::warn!(%error, "the time of the damage was not stored");

@@ -7,6 +7,8 @@
 //! the loss.
 
 use super::Part;
+use crate::{Map, Partition};
+use meridian_base::key::KeyspaceId;
 
 /// The mark of a keyspace that lacks rows.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
@@ -27,6 +29,9 @@ pub struct Incomplete {
     /// The import of an etcd that has not finished.
     #[prost(message, optional, tag = "5")]
     pub import: Option<ImportSource>,
+    /// From feature level 7 on: those of the rows whose partitions have begun empty. These accept only a restore.
+    #[prost(message, repeated, tag = "6")]
+    pub closed: Vec<Part>,
 }
 
 /// The etcd from which a store is imported.
@@ -137,16 +142,36 @@ impl Incomplete {
         if self.is_usable == new.is_usable {
             parts.extend(self.parts);
         }
-        Self { parts, ..new }
+        Self { parts, closed: Part::joined([self.closed, new.closed].concat()), ..new }
     }
 
     fn after(self, end: &RestoreEnd) -> Self {
         if self.import.is_some() || self.lost_ms.is_some_and(|lost_ms| lost_ms < end.saved_ms) {
             return self;
         }
-        let untouched = self.parts.iter().flat_map(|part| part.without(&end.part));
-        let lost = self.parts.iter().flat_map(|part| end.lost.iter().filter_map(|lost| part.within(lost)));
-        Self { parts: untouched.chain(lost).collect(), ..self }
+        let still_missing = |parts: &[Part]| {
+            let untouched = parts.iter().flat_map(|part| part.without(&end.part));
+            let lost = parts.iter().flat_map(|part| end.lost.iter().filter_map(|lost| part.within(lost)));
+            untouched.chain(lost).collect()
+        };
+        Self { parts: still_missing(&self.parts), closed: still_missing(&self.closed), ..self }
+    }
+}
+
+impl Map {
+    /// Whether a partition has lost all rows, and waits for their restore.
+    #[inline]
+    #[must_use]
+    pub fn is_closed(&self, partition: &Partition) -> bool {
+        !self.policies().incomplete.is_empty()
+            && self.closed_parts(partition.keyspace).iter().any(|part| part.span().overlaps(&partition.span))
+    }
+
+    /// The rows of the closed partitions of a keyspace.
+    #[must_use]
+    pub fn closed_parts(&self, keyspace: KeyspaceId) -> &[Part] {
+        let mark = self.keyspaces().get(&keyspace).and_then(|keyspace| self.policies().unusable(&keyspace.name));
+        mark.map_or(&[], |mark| &mark.closed)
     }
 }
 

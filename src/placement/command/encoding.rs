@@ -4,6 +4,7 @@ use super::{Answer, Command};
 use crate::{
     codec::{self, DecodeError},
     messages::{self, CommandMessage, NewCommand},
+    recovery::BeginEmpty,
 };
 use bytes::Bytes;
 use meridian_base::{feature::Level, key::KeyspaceId};
@@ -47,6 +48,7 @@ impl Command {
                 let create = codec::encode(create);
                 NewCommand::CreateWithLeaderZones(messages::CreateWithLeaderZones { create, zones: zones.clone() })
             }
+            Self::BeginEmpty(asked) => NewCommand::BeginEmpty(*asked),
             Self::Sweep(sweep) => NewCommand::Sweep(*sweep),
             _ => return codec::encode(self),
         };
@@ -69,6 +71,7 @@ impl Command {
             Self::ReportBackup(_) | Self::MarkKeyspace(_) | Self::RetireStore(_) => Level::FIFTH,
             Self::SetLeaderZones { .. } | Self::CreateWithLeaderZones { .. } => Level::FIFTH,
             Self::Sweep(_) => Level::SIXTH,
+            Self::BeginEmpty(_) => BeginEmpty::LEVEL,
             _ => Level::FIRST,
         }
     }
@@ -90,6 +93,7 @@ impl Command {
                     Self::SetHistory { keyspace: KeyspaceId(set.keyspace), history_ms: set.history_ms }
                 }
                 NewCommand::RequireTls(_) => Self::RequireTls,
+                NewCommand::BeginEmpty(asked) => Self::BeginEmpty(asked),
                 NewCommand::Sweep(sweep) => Self::Sweep(sweep),
                 NewCommand::SetRole(asked) => Self::SetRole(asked),
                 NewCommand::ReportBackup(report) => Self::ReportBackup(report),

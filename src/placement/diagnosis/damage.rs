@@ -3,7 +3,7 @@
 use super::{
     checks::Checks,
     facts::{Facts, NodeFacts},
-    findings::Finding,
+    findings::{Finding, LOSES_WRITES},
     kinds::Kind,
     view::{View, nodes_of, quorum},
     words,
@@ -110,12 +110,19 @@ fn choices(view: &View<'_>, partition: &Partition) -> String {
     if others.len() >= quorum(partition) {
         return format!("Make sure that {} work", words::all_of(&others));
     }
+    if others.is_empty() && view.unreadable(partition).len() < damaged.len() {
+        return "Wait for the next attempts to open them; if verify.repair is off, run `meridian cluster verify --repair`".to_owned();
+    }
+
     let way_out = match partition.id {
-        _ if others.is_empty() => "restore a backup".to_owned(),
+        DRIVER if others.is_empty() => "restore a backup into a new cluster".to_owned(),
+        id if others.is_empty() => {
+            format!("begin {id} empty with `meridian partition recover {id}`, and restore a backup")
+        }
         DRIVER => format!("stop all nodes but {} and run `meridian cluster recover` there", others[0]),
         id => format!("continue from {} with `meridian partition recover {id}`", words::one_of(&others)),
     };
-    format!("Put back a sound copy of the file, or {way_out}")
+    format!("Put back a sound copy of the file, or {way_out}; {LOSES_WRITES}")
 }
 
 /// The replicas that others have found to differ, and that their own nodes have not stopped.
@@ -141,8 +148,8 @@ fn disputed(view: &View<'_>) -> Option<Finding> {
     let absent = Vec::from_iter(nodes_of(first).filter(|node| !view.alive.contains(node)));
     let action = match first.id {
         _ if !absent.is_empty() => format!("Start {}", words::all_of(&absent)),
-        DRIVER => "Stop all nodes but one, and run `meridian cluster recover` there".to_owned(),
-        id => format!("Choose one with `meridian partition recover {id} --from NODE`, or restore a backup"),
+        DRIVER => format!("Stop all nodes but one, and run `meridian cluster recover` there; {LOSES_WRITES}"),
+        id => format!("Choose one with `meridian partition recover {id} --from NODE`; {LOSES_WRITES}"),
     };
     let details = "All of them still answer, and nothing is deleted; see docs/operate/damage.md \
                    (`meridian docs damage`)";

@@ -27,6 +27,8 @@ const NODES_MAX: usize = 10;
 const PARTITIONS_MAX: usize = 1_000;
 /// Most pairs of nodes that are named.
 pub(super) const PAIRS_MAX: usize = 5;
+/// Ends all advice that names a recovery.
+pub(super) const LOSES_WRITES: &str = "a recovery can lose writes";
 
 /// One thing that is wrong, should be done, or is changing.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -189,12 +191,13 @@ fn no_quorum(view: &View<'_>, figures: &Figures) -> Option<Finding> {
         _ => format!("EVENTUAL reads only, and none from {}", words::partitions(dead)),
     };
     let details = format!("{reads}: {}", words::partitions(&stopped));
-    let details = match view.map.driver().is_some_and(|driver| !view.has_lost_majority(driver)) {
-        _ if !partitions.iter().any(|partition| view.has_lost_majority(partition)) => details,
-        true => {
-            format!("{details}. If the nodes never come back, `meridian partition recover ID` says what can be saved")
-        }
-        false => format!("{}. {details}", without_driver(view)),
+    let has_driver = view.map.driver().is_some_and(|driver| !view.has_lost_majority(driver));
+    let details = match partitions.iter().find(|partition| view.has_lost_majority(partition)) {
+        None => details,
+        Some(Partition { id, .. }) if has_driver => format!(
+            "{details}. If the nodes never come back, `meridian partition recover {id}` says what can be saved; {LOSES_WRITES}"
+        ),
+        Some(_) => format!("{details}. {}", without_driver(view)),
     };
     (count > 0).then(|| Kind::NoQuorum.finding(what, repair(view, &partitions), details).of(&stopped))
 }
@@ -202,7 +205,9 @@ fn no_quorum(view: &View<'_>, figures: &Figures) -> Option<Finding> {
 /// The way out if the placement driver has lost its quorum for good.
 fn without_driver(view: &View<'_>) -> String {
     match Vec::from_iter(&view.alive).as_slice() {
-        [only] => format!("If the nodes never come back, `meridian cluster recover` continues from {only} alone"),
+        [only] => format!(
+            "If the nodes never come back, `meridian cluster recover` continues from {only} alone; {LOSES_WRITES}"
+        ),
         _ => "If the nodes never come back, see \"Lost majority\" in docs/operate/operations.md \
               (`meridian docs operations#lost-majority`)"
             .to_owned(),
@@ -327,12 +332,15 @@ fn out_of_contact(view: &View<'_>, figures: &Figures) -> Option<Finding> {
     let unless = if shortest < RESTARTING_MS { format!(", unless {they_are} being restarted") } else { String::new() };
     let partitions = view.map.partition_table().values().filter(|partition| partition.id != DRIVER);
     let mut held = partitions.filter(|one| nodes_of(one).any(|node| silent.binary_search(&node).is_ok())).peekable();
+    let first = silent[0];
     let details = if held.peek().is_none() {
-        "There are no replicas there. `meridian node decommission` removes a node that never comes back".to_owned()
+        format!("There are no replicas there. If {first} never comes back, run `meridian node decommission {first}`")
     } else if !figures.driver.has_quorum || !figures.without_quorum().is_empty() {
         String::new()
     } else if !held.any(|partition| view.has_spare(partition)) {
-        "No other node can take the replicas there. If a disk is lost, use `meridian node replace`".to_owned()
+        format!(
+            "No other node can take the replicas there. If the disk of {first} is lost, use `meridian node replace {first}`"
+        )
     } else if shortest < view.facts.down_after_ms {
         format!("After {}, the replicas there are replaced on other nodes", words::time(view.facts.down_after_ms))
     } else {
@@ -494,8 +502,8 @@ fn drained(view: &View<'_>) -> Option<Finding> {
     let drained: Vec<NodeId> = nodes.map(|node| node.id).collect();
     let what =
         format!("{} {} drained, and will lead no partition", words::all_of(&drained), verb(drained.len(), "is", "are"));
-    let action = "After the maintenance, run `meridian node resume`";
-    (!drained.is_empty()).then(|| Kind::Drained.finding(what, action, "").on(&drained))
+    let action = format!("After the maintenance, run `meridian node resume {}`", drained.first()?);
+    Some(Kind::Drained.finding(what, action, "").on(&drained))
 }
 
 fn clocks(facts: &Facts) -> Vec<Finding> {

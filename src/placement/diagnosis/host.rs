@@ -62,7 +62,9 @@ fn one(view: &View<'_>, fault: Kind) -> Option<Finding> {
             fault.finding(what, action, details)
         }
         Kind::FilesLost => {
-            let action = "Stop the process, run `meridian node replace`, and start it with an empty data directory";
+            let action = format!(
+                "Stop the process, run `meridian node replace {first}`, and start it with an empty data directory"
+            );
             let details = "Such a node acknowledges nothing, and the other nodes have all rows";
             fault.finding(what, action, details).at(Level::Problem)
         }

@@ -166,7 +166,7 @@ pub(super) fn all(view: &View<'_>) -> Vec<Finding> {
         let what = format!("{count} {} not led in the zone {zone}: {}", verb(ids.len(), "is", "are"), cause.text());
         let action = match cause {
             Cause::NoNode => format!(
-                "Start a node with `--zone {zone}`, or choose other zones with `meridian keyspace alter NAME --leaders-in`"
+                "Start a node with `--zone {zone}`, choose other zones, or run `meridian keyspace alter NAME --leaders-anywhere`"
             ),
             _ => String::new(),
         };

@@ -114,7 +114,7 @@ impl Diagnosis {
         self.findings.first().is_some_and(|worst| worst.level == Level::Starting)
     }
 
-    /// Whether the cluster is not healthy only because stores of etcd's API wait for a restore.
+    /// Whether the cluster is not healthy only because keyspaces wait for a restore.
     #[must_use]
     pub fn lacks_only_rows(&self) -> bool {
         let mut problems = self.findings.iter().filter(|one| one.level < Level::Warning);

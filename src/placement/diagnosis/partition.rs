@@ -1,6 +1,7 @@
 //! The state of one partition, and the reasons for it.
 
 use super::{
+    findings::LOSES_WRITES,
     findings::repair,
     leader_zones,
     view::{Availability, View, nodes_of},
@@ -43,7 +44,9 @@ pub fn explain(view: &View<'_>, partition: &Partition) -> Vec<String> {
         found.push(format!("its group has not reported yet; {} initializes it", partition.initializer));
     }
     let members: Vec<NodeId> = nodes_of(partition).collect();
-    if let Phase::Recovering(from, _) = partition.phase {
+    if view.map.is_closed(partition) {
+        found.push("it has lost all rows, and refuses calls until they are restored".to_owned());
+    } else if let Phase::Recovering(from, _) = partition.phase {
         let to = words::nodes(&members);
         found.push(format!("it is being recovered without a quorum: {to} copies the state of {from}"));
     }
@@ -88,7 +91,7 @@ fn quorum(view: &View<'_>, partition: &Partition) -> Option<String> {
     if view.availability(partition) < Availability::Fragile {
         let driver = view.map.driver().is_some_and(|driver| view.availability(driver) >= Availability::Fragile);
         let lost = if driver && partition.id != DRIVER {
-            format!("`meridian partition recover {}` says what can be saved", partition.id)
+            format!("`meridian partition recover {}` says what can be saved; {LOSES_WRITES}", partition.id)
         } else {
             "see \"Lost majority\" in docs/operate/operations.md (`meridian docs operations#lost-majority`)".to_owned()
         };

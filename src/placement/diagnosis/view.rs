@@ -128,6 +128,15 @@ impl<'a> View<'a> {
             .collect()
     }
 
+    /// Those of them whose files are known to be damaged.
+    #[must_use]
+    pub fn unreadable(&self, partition: &Partition) -> Vec<NodeId> {
+        let checks_of = |node: &NodeId| self.facts.nodes.get(node).and_then(|known| known.checks.as_ref());
+        let mut nodes = self.damaged(partition);
+        nodes.retain(|node| checks_of(node).is_some_and(|checks| checks.unreadable.contains(&partition.id.0)));
+        nodes
+    }
+
     /// How far a node has come, while it starts or receives replicas.
     #[must_use]
     pub fn progress(&self, node: NodeId) -> Option<Progress> {

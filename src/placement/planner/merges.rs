@@ -78,7 +78,7 @@ impl MergePlanner {
         for partitions in lists {
             let mut last: Option<(&Partition, PartitionLoad)> = None;
             for right in partitions {
-                let now = idle_load(right, loads).map(|load| (right, load));
+                let now = idle_load(right, loads).filter(|_| !map.is_closed(right)).map(|load| (right, load));
                 let pair = last.zip(now).filter(|((_, a), (_, b))| a.bytes + b.bytes <= self.bytes_max);
                 last = now;
                 let Some(((left, left_load), (_, right_load))) = pair else { continue };

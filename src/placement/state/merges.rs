@@ -44,6 +44,9 @@ impl State {
         if left.span.end.as_ref() != Some(&right.span.start) {
             return impossible("the second does not begin where the first ends");
         }
+        if self.map().is_closed(&left) || self.map().is_closed(&right) {
+            return impossible("one of them has lost its rows, and waits for their restore");
+        }
         if let Some(merge) =
             left.merge.as_ref().filter(|merge| merge.with == right.id && merge.task == MergeTask::Absorb)
         {

@@ -1,51 +1,107 @@
-//! The command that recovers a partition whose quorum is lost for good.
+//! The commands that recover a partition whose quorum is lost for good.
 
 use super::{ChangedIds, State};
 use crate::{
+    backups::{Incomplete, Marking, Part},
     command::{Answer, RecoverPartition, Refusal, Reply},
     decisions::DecisionRecord,
+    is_etcd_store,
     partition::{Partition, Phase},
-    recovery::{INDEX_GAP, RECOVERIES_MAX, Recovery, TERM_GAP, obstacle},
+    recovery::{BeginEmpty, INDEX_GAP, RECOVERIES_MAX, Recovery, TERM_GAP, obstacle},
 };
-use meridian_base::key::{Epoch, PartitionId};
+use meridian_base::key::{Epoch, NodeId, PartitionId, Replica};
 
 impl State {
     pub(super) fn recover(&mut self, asked: RecoverPartition, change: &mut ChangedIds) -> Answer {
         if let Some(done) = self.recoveries.iter().find(|done| done.asked == asked) {
             return Ok(Reply::Recovering { replica: done.fresh });
         }
-        let id = asked.partition;
-        let known = self.map().partition(id).ok_or(Refusal::PartitionUnknown(id))?.clone();
-        let why_not = obstacle(&known);
+
+        let known = self.recoverable(asked.partition, asked.epoch)?;
+        let Some(survivor) = known.replicas().find(|replica| replica.id == asked.survivor) else {
+            let why = format!("{} is no replica of it", asked.survivor);
+            return Err(Refusal::StepOutdated { partition: known.id, why });
+        };
+
+        let fresh = self.fresh_replica(survivor.node);
+        Ok(self.continue_with(fresh, known, asked, change))
+    }
+
+    pub(super) fn begin_empty(&mut self, asked: BeginEmpty, change: &mut ChangedIds) -> Answer {
+        if let Some(done) = self.recoveries.iter().find(|done| done.asked == asked.as_recovery(done.fresh)) {
+            return Ok(Reply::Recovering { replica: done.fresh });
+        }
+
+        let known = self.recoverable(PartitionId(asked.partition), asked.epoch())?;
+        let node = NodeId(asked.node);
+        if !self.map().standing_of(node).is_some_and(|standing| standing.is_present()) {
+            return Err(Refusal::StepOutdated { partition: known.id, why: format!("{node} has left the cluster") });
+        }
+
+        self.close(&known, asked.wall_ms);
+        change.settings = true;
+        let fresh = self.fresh_replica(node);
+        Ok(self.continue_with(fresh, known, asked.as_recovery(fresh.id), change))
+    }
+
+    fn recoverable(&self, id: PartitionId, epoch: Epoch) -> Result<Partition, Refusal> {
+        let known = self.map().partition(id).ok_or(Refusal::PartitionUnknown(id))?;
+        let why_not = obstacle(known);
         if !why_not.is_empty() {
             return Err(Refusal::RecoverImpossible { partition: id, why: why_not.to_owned() });
         }
-        let outdated = |why: String| Err(Refusal::StepOutdated { partition: id, why });
-        if known.epoch != asked.epoch {
-            return outdated(format!("decided at {:?}, now it is {:?}", asked.epoch, known.epoch));
+        if known.epoch != epoch {
+            let why = format!("decided at {epoch:?}, now it is {:?}", known.epoch);
+            return Err(Refusal::StepOutdated { partition: id, why });
         }
-        let Some(survivor) = known.replicas().find(|replica| replica.id == asked.survivor) else {
-            return outdated(format!("{} is no replica of it", asked.survivor));
-        };
-        let fresh = self.fresh_replica(survivor.node);
-        let lost = known.replicas().filter(|replica| *replica != survivor).collect();
+        Ok(known.clone())
+    }
+
+    /// Marks the rows of a partition as lost.
+    fn close(&mut self, partition: &Partition, wall_ms: u64) {
+        let keyspace = self.map.keyspaces()[&partition.keyspace].clone();
+        // No backup has leases.
+        if keyspace.is_internal() && !self.map.policies.dropped.contains_key(&keyspace.id.0) {
+            return;
+        }
+
+        let parts = vec![Part::new(keyspace.layout, partition.span.clone())];
+        // Any mark closes a store of etcd's API to its clients.
+        let closed = if is_etcd_store(&keyspace.name) { Vec::new() } else { parts.clone() };
+        let marking = Marking::Lacks(Incomplete { closed, ..Incomplete::lost(parts, wall_ms) });
+
+        let marks = &mut self.map.policies.incomplete;
+        let mark = marking.applied_to(marks.remove(&keyspace.name));
+        marks.extend(mark.map(|mark| (keyspace.name, mark)));
+    }
+
+    /// Makes a new replica the only member, and records that.
+    fn continue_with(
+        &mut self,
+        fresh: Replica,
+        known: Partition,
+        asked: RecoverPartition,
+        change: &mut ChangedIds,
+    ) -> Reply {
+        let lost = known.replicas().filter(|replica| replica.id != asked.survivor).collect();
         let begins = known.epoch.members.max(asked.last_index).saturating_add(INDEX_GAP);
         let recovered = Partition {
             epoch: Epoch { members: begins, ..known.epoch },
             members: vec![fresh],
             target: vec![fresh],
-            phase: Phase::Recovering(survivor.id, asked.term.saturating_add(TERM_GAP)),
+            phase: Phase::Recovering(asked.survivor, asked.term.saturating_add(TERM_GAP)),
             initializer: fresh.id,
             cancelled: Vec::new(),
             ..known
         };
         self.put_partition(recovered, change);
+
         self.note_recovery();
         if self.recoveries.len() >= RECOVERIES_MAX {
             self.recoveries.remove(0);
         }
-        self.recoveries.push(Recovery { asked, node: survivor.node, fresh: fresh.id, lost });
-        Ok(Reply::Recovering { replica: fresh.id })
+        self.recoveries.push(Recovery { asked, node: fresh.node, fresh: fresh.id, lost });
+        Reply::Recovering { replica: fresh.id }
     }
 
     /// The recoveries of a partition, the oldest first, in the form that the decision log has for decisions.

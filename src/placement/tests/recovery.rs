@@ -1,6 +1,8 @@
 use super::*;
 use crate::{
-    Command, DeltaResult, Map, Phase, Reply, State, diagnosis,
+    Command, DeltaResult, Map, Phase, Reply, State,
+    backups::{MarkKeyspace, Marking, Part, RestoreEnd},
+    diagnosis,
     planner::members::tests::{arrive, cluster, create, liveness, settle},
     state::tests::changes_nothing,
 };
@@ -178,4 +180,42 @@ fn survey_replies_can_be_read_again() {
     let replies = BTreeMap::from([(NodeId(1), reply)]);
     let silences = [1, 2, 3, 4].map(|node| silence_ms(&replies, NodeId(node)));
     assert_eq!(silences, [Some(0), Some(300), None, None]);
+}
+
+#[test]
+fn all_is_lost_only_if_each_replica_is_silent_or_unreadable() {
+    let (_, partition) = whole();
+    let [one, two, _] = partition.members[..] else { panic!("{partition:?}") };
+    let hears_two = SurveyReply { held: None, silence_ms: [(two.node, Some(5))].into() };
+    for (reply, unreadable, is_lost) in [
+        (SurveyReply::default(), vec![one.node], true),
+        (SurveyReply::default(), vec![], false),
+        (held(one, 1, 1), vec![one.node], false),
+        (hears_two, vec![one.node], false),
+    ] {
+        assert_eq!(is_all_lost(&partition, &[(one.node, reply.clone())].into(), &unreadable), is_lost, "{reply:?}");
+    }
+}
+
+#[test]
+fn a_partition_that_begins_empty_stays_closed_until_an_earlier_backup_has_filled_it() {
+    let (mut state, before) = whole();
+    let node = before.members[0].node;
+    let command = Command::BeginEmpty(BeginEmpty::new(state.map(), &before, node, 5_000));
+    assert_eq!(Command::decode(&command.encode()).as_ref(), Ok(&command));
+    let answer = state.apply(command.clone());
+    assert_eq!(changes_nothing(&mut state, command), answer, "an attempt without an answer is repeated");
+
+    let mut state = State::decode(&state.encode()).unwrap();
+    let name = state.map().keyspaces()[&before.keyspace].name.clone();
+    let closed = |state: &State| {
+        let all = state.map().partition_table().values();
+        Vec::from_iter(all.filter(|one| state.map().is_closed(one)).map(|one| one.id))
+    };
+    for (saved_ms, lost) in [(6_000, vec![]), (4_000, vec![Part::default()]), (4_000, vec![])] {
+        assert_eq!(closed(&state), [before.id]);
+        let marking = Some(Marking::Restored(RestoreEnd { part: Part::default(), lost, saved_ms }));
+        state.apply(Command::MarkKeyspace(MarkKeyspace { name: name.clone(), marking })).unwrap();
+    }
+    assert_eq!(closed(&state), []);
 }

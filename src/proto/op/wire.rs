@@ -80,9 +80,16 @@ impl Op {
     pub(super) fn wrap(self) -> Self {
         match self {
             Self::Transact(Transact { keyspace, mut request, answer_bytes_max }) => {
-                let (session, transaction, items) = (request.session.take(), Some(request), Vec::new());
-                let (atomic, part) = (true, false);
-                Self::Write(v1::BatchRequest { keyspace, items, atomic, session, answer_bytes_max, transaction, part })
+                let session = request.session.take();
+                let transaction = Some(request);
+                Self::Write(v1::BatchRequest {
+                    keyspace,
+                    atomic: true,
+                    session,
+                    answer_bytes_max,
+                    transaction,
+                    ..Default::default()
+                })
             }
             Self::Verify(Verify { keyspace, request, options }) => {
                 Self::BatchGet(v1::BatchGetRequest { keyspace, options, verify: Some(request), ..Default::default() })

@@ -245,7 +245,7 @@ impl RaftHub {
         self.snapshot_faults.damaged.lock().clone()
     }
 
-    /// The replicas that have failed to write their latest snapshots although the disk has space, each with the error.
+    /// The replicas that have failed to write their latest snapshots, each with the error of the system.
     #[must_use]
     pub fn unwritten_snapshots(&self) -> BTreeMap<PartitionId, String> {
         self.snapshot_faults.unwritten.lock().clone()

@@ -110,7 +110,7 @@ struct FreshRequest {
 pub(crate) struct SnapshotFaults {
     /// The running replicas whose stored snapshots are damaged, each with the file and the offset.
     pub(crate) damaged: parking_lot::Mutex<BTreeMap<PartitionId, String>>,
-    /// The replicas whose last attempt to write one has failed, and not for lack of space.
+    /// The replicas whose last attempt to write one has failed with an error of the system.
     pub(crate) unwritten: parking_lot::Mutex<BTreeMap<PartitionId, String>>,
 }
 
@@ -198,7 +198,7 @@ impl ReplicaSnapshots {
 
     fn note_unwritten(&self, error: &io::Error) {
         let mut unwritten = self.faults.unwritten.lock();
-        if StorageFault::of_system(error).is_some_and(|fault| fault != StorageFault::NoSpace) && !self.is_closed() {
+        if StorageFault::of_system(error).is_some() && !self.is_closed() {
             unwritten.entry(self.group).or_insert_with(|| error.to_string());
         }
     }

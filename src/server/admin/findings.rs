@@ -7,6 +7,7 @@ use crate::{Process, access::Sender};
 use meridian_base::{error::Error, key::NodeId};
 use meridian_node::{self as node, Node};
 use meridian_placement::{
+    Map,
     access::ALL,
     diagnosis::{Diagnosis, Finding, Kind},
     pressure::Rebalancing,
@@ -27,6 +28,8 @@ pub(crate) fn gather(process: &Process, node: &Node, sender: &Sender, lost: &BTr
     if !sender.administers(ALL) {
         found.findings.retain(|finding| finding.kind != Kind::ClientCertificateExpires);
     }
+    found.findings.iter_mut().for_each(|finding| name_keyspace(finding, &map, sender));
+
     found.findings.extend(restores::findings(&map, sender));
     found.findings.extend(backups::findings(&map, sender, node.now_ms()));
     found.findings.extend(crossings::findings(map.users(), &node.unknown_etcd_names(), sender));
@@ -34,6 +37,20 @@ pub(crate) fn gather(process: &Process, node: &Node, sender: &Sender, lost: &BTr
     found.findings.extend(process.openness_warnings());
     found.findings.sort_by_key(|finding| finding.level);
     found
+}
+
+/// Completes the command of a finding about keyspaces with the first name that the sender may see.
+fn name_keyspace(finding: &mut Finding, map: &Map, sender: &Sender) {
+    let advice = match finding.kind {
+        Kind::SmallKeyspace => &mut finding.details,
+        Kind::LeaderZone => &mut finding.action,
+        _ => return,
+    };
+
+    let mut keyspaces = finding.partitions.iter().filter_map(|id| map.keyspaces().get(&map.partition(*id)?.keyspace));
+    if let Some(keyspace) = keyspaces.find(|keyspace| !keyspace.is_internal() && sender.sees(&keyspace.name)) {
+        *advice = advice.replace("alter NAME", &format!("alter {}", keyspace.name));
+    }
 }
 
 /// The only finding of a process that does not run as a node.

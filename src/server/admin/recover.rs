@@ -14,11 +14,11 @@ use meridian_base::{
     feature::Level,
     key::{NodeId, PartitionId},
 };
-use meridian_node::{Node, Survey, recover_partition, survey_partition};
+use meridian_node::{Node, RecoverySource, Survey, recover_partition, survey_partition};
 use meridian_placement::{
     Command, Partition, Phase,
     backups::{Incomplete, MarkKeyspace, Marking, Part},
-    recovery::silence_ms,
+    recovery::{Survivor, silence_ms},
 };
 use meridian_proto::v1;
 use std::time::Duration;
@@ -50,7 +50,8 @@ pub(crate) async fn partition(
         }
         Ok::<_, Error>(v1::RecoverPartitionReply {
             recovered: request.accept_data_loss,
-            survivor: survey.choice.survivor.node.0,
+            survivor: survey.choice.node().0,
+            begins_empty: matches!(survey.choice, RecoverySource::Empty(_)),
             replicas: replicas(&survey),
             losses: losses(&survey),
             restore_commands,
@@ -67,8 +68,8 @@ pub(crate) async fn partition(
 }
 
 /// Whether the survivor was still being filled. It may lack any row then, and not only the last writes.
-fn was_being_filled(survey: &Survey) -> bool {
-    !survey.partition.members.contains(&survey.choice.survivor) || survey.choice.held.last_index == 0
+fn was_being_filled(partition: &Partition, chosen: &Survivor) -> bool {
+    !partition.members.contains(&chosen.survivor) || chosen.held.last_index == 0
 }
 
 /// The commands that get lost rows from a backup, and the mark for a keyspace that is not whole without them.
@@ -81,12 +82,17 @@ fn way_back(node: &Node, sender: &Sender, survey: &Survey) -> (Vec<String>, Opti
     };
     let part = Part::new(keyspace.layout, survey.partition.span.clone());
     let target = newest_target(&map, sender);
-    if !was_being_filled(survey) {
-        return (vec![restores::copy_command(keyspace, &part, node.now_ms(), target)], None);
-    }
-    let mark = Incomplete::lost(vec![part], node.now_ms());
+    let mark = Incomplete::lost(vec![part.clone()], node.now_ms());
     let commands = restores::commands(&map, &keyspace.name, &mark, target);
-    (commands, Some(MarkKeyspace { name: keyspace.name.clone(), marking: Some(Marking::Lacks(mark)) }))
+
+    match &survey.choice {
+        // The placement driver sets that mark itself.
+        RecoverySource::Empty(_) => (commands, None),
+        RecoverySource::Survivor(chosen) if was_being_filled(&survey.partition, chosen) => {
+            (commands, Some(MarkKeyspace { name: keyspace.name.clone(), marking: Some(Marking::Lacks(mark)) }))
+        }
+        RecoverySource::Survivor(_) => (vec![restores::copy_command(keyspace, &part, node.now_ms(), target)], None),
+    }
 }
 
 /// Waits until members that have died a moment ago count as lost. Until then, the partition seems to have a quorum.
@@ -133,7 +139,9 @@ async fn done_before(
         recovered.survivor
     );
     let (survivor, losses) = (recovered.survivor.0, vec![loss]);
-    Some(v1::RecoverPartitionReply { recovered: true, survivor, losses, ..Default::default() })
+    let map = routing.map();
+    let begins_empty = map.partition(id).is_some_and(|now| map.is_closed(now));
+    Some(v1::RecoverPartitionReply { recovered: true, survivor, losses, begins_empty, ..Default::default() })
 }
 
 fn replicas(survey: &Survey) -> Vec<v1::SurveyedReplica> {
@@ -155,7 +163,14 @@ fn replicas(survey: &Survey) -> Vec<v1::SurveyedReplica> {
 
 /// Describes what a recovery loses or may lose, with a line for each loss.
 fn losses(survey: &Survey) -> Vec<String> {
-    let (choice, partition) = (survey.choice, &survey.partition);
+    let partition = &survey.partition;
+    let RecoverySource::Survivor(choice) = survey.choice else {
+        return vec![
+            format!("ALL rows of {} are lost, because each replica is damaged or out of contact", partition.id),
+            "all replicas are given up for good, even if their nodes come back with sound files".to_owned(),
+        ];
+    };
+
     let (node, held) = (choice.survivor.node, choice.held);
     let mut silences: Vec<Option<u64>> =
         partition.members.iter().map(|member| silence_ms(&survey.replies, member.node)).collect();
@@ -171,7 +186,7 @@ fn losses(survey: &Survey) -> Vec<String> {
         ),
         format!("acknowledged writes that {node} does not have are lost; it is not known how many these are"),
     ];
-    if was_being_filled(survey) {
+    if was_being_filled(partition, &choice) {
         losses.push(format!("the replica on {node} was still being filled, and may lack any row"));
     }
     let unsure = held.last_index.saturating_sub(held.applied);

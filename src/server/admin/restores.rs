@@ -108,7 +108,7 @@ fn finding(map: &Map, sender: &Sender, name: &str, mark: &Incomplete) -> Finding
     if let Some(source) = &mark.import {
         return import_finding(sender, name, source);
     }
-    let is_closed = is_etcd_store(name) && !mark.is_usable;
+    let is_closed = is_etcd_store(name) && !mark.is_usable || !mark.closed.is_empty();
     let cause = match mark.lost_ms {
         Some(_) => format!("the keyspace {name} has lost rows in a recovery"),
         None => format!("the restore of the keyspace {name} has not finished"),
@@ -124,7 +124,8 @@ fn finding(map: &Map, sender: &Sender, name: &str, mark: &Incomplete) -> Finding
         details = format!("Unless a restore is running, run `{commands}`. To go on without the rows, run {accept}");
     }
     let level = if is_closed { diagnosis::Level::Outage } else { diagnosis::Level::Warning };
-    let what = if is_closed { format!("{cause}, so this store refuses calls") } else { cause };
+    let effect = if is_etcd_store(name) { "this store refuses calls" } else { "their partitions refuse calls" };
+    let what = if is_closed { format!("{cause}, so {effect}") } else { cause };
     Kind::KeyspaceIncomplete.finding(what, "", details).at(level)
 }
 

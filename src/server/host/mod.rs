@@ -34,9 +34,6 @@ const PAUSE_FACTOR: u32 = 100;
 const CHECK_EVERY_MAX: Duration = Duration::from_secs(15);
 /// How often a process that is no node yet looks whether it has become one.
 const WAIT_EVERY: Duration = Duration::from_millis(200);
-const FORK_ADVICE: &str = "The other nodes probably run from older copies of their disks. Keep this data directory: it has writes that \
-    they lack, which `meridian backup create TARGET --data DIR` saves. `meridian node replace` lets this node join again, and \
-    loses these writes. See `meridian docs restore#from-volume-snapshots`";
 /// The faults that the node sets itself.
 const OF_NODE: [Kind; 5] =
     [Kind::FilesUnusable, Kind::ClientsWait, Kind::DroppedPurged, Kind::FilesLost, Kind::DiskUnchecked];
@@ -59,6 +56,16 @@ pub(crate) fn real_folders(data: &Path) -> String {
     Vec::from_iter(folders.iter().map(quoted)).join(" ")
 }
 
+fn with_fork_advice(fork: &str, process: &Process) -> String {
+    format!(
+        "{fork}. The other nodes probably run from older copies of their disks; see `meridian docs restore#from-volume-snapshots`. This \
+         node has writes that they lack: save them with `meridian backup create TARGET --data {}`. Then `{}` lets it join again, and \
+         loses these writes",
+        crate::data_word(&process.config),
+        crate::replace_command(&process.config)
+    )
+}
+
 /// Checks until the task is aborted.
 pub(crate) async fn run(process: Arc<Process>) {
     let mut certificates = certificates::Check::default();
@@ -74,7 +81,7 @@ pub(crate) async fn run(process: Arc<Process>) {
             continue;
         };
         if let Some(fork) = node.fork() {
-            process.failed.send_replace(Some(Error::new(Reason::Corrupt, format!("{fork}. {FORK_ADVICE}"))));
+            process.failed.send_replace(Some(Error::new(Reason::Corrupt, with_fork_advice(fork, &process))));
         }
 
         let is_new = !std::mem::replace(&mut measured, Arc::downgrade(&node)).ptr_eq(&measured);

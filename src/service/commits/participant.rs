@@ -1,7 +1,10 @@
 //! Puts a step into the log of a partition that this node leads.
 
 use super::{hurry, messages::Voted};
-use crate::convert::{self, ROUTED_BYTES_MAX};
+use crate::{
+    convert::{self, ROUTED_BYTES_MAX},
+    executor::rows_lost,
+};
 use meridian_base::{
     error::{Error, Outcome, Reason},
     key::PartitionId,
@@ -32,6 +35,11 @@ fn is_dropped(node: &Node, id: PartitionId) -> bool {
     let is_kept = |keyspace| map.policies().dropped().iter().any(|(dropped, _)| *dropped == keyspace);
     let keyspace = map.partition(id).and_then(|partition| map.keyspaces().get(&partition.keyspace));
     keyspace.is_some_and(|keyspace| keyspace.is_internal() && is_kept(keyspace.id))
+}
+
+fn is_closed(node: &Node, id: PartitionId) -> bool {
+    let map = node.routing().look();
+    map.partition(id).is_some_and(|partition| map.is_closed(partition))
 }
 
 /// Proposes a step once. The error says whether it may have been applied.
@@ -103,6 +111,10 @@ fn admit(
         let message = "a keyspace of the transaction was dropped";
         return Err(Error::new(Reason::KeyspaceUnknown, message).outcome(Outcome::NotApplied));
     }
+    if is_prepare && is_closed(node, partition.id) {
+        return Err(rows_lost(partition.id).outcome(Outcome::NotApplied));
+    }
+
     let prolongs_expired =
         || partition.group().read(|machine, _| machine.store().prolongs_expired(&step, node.now_ms()));
     if is_prepare && (partition.lock_waits().is_wanted(&step) || prolongs_expired()) {

@@ -3,7 +3,7 @@
 //! Its client sends it to the partition of the first key that it writes, like any other write. This file turns the request
 //! into one for the `Coordinator`, and the outcome into the answer.
 
-use super::{AskedWrite, answer_bytes_max, answer_of};
+use super::{AskedWrite, answer_bytes_max, answer_of, is_restore};
 use crate::{
     commits::{Concluded, Coordinator, Entry, Request},
     convert::{self, Rules},
@@ -97,6 +97,10 @@ impl Call<'_> {
                 Ok(found) => found,
                 Err(error) => return Err(confirmed(self.node, error, self.deadline).await),
             };
+
+            if is_restore(&op) && items.first().is_some_and(|keyspace| !map.closed_parts(keyspace.id).is_empty()) {
+                return Err(Error::new(Reason::CrossPartition, "a closed partition takes part in no transaction"));
+            }
 
             // Each key is checked against its own keyspace below.
             let write = Rules { kind: KeyKind::Bytes, ..self.rules }.write(op, None)?.ok_or_else(op::unknown)?;

@@ -12,7 +12,7 @@ pub(crate) mod transactions;
 use super::{
     commits::hurry,
     convert::{self, ROUTED_BYTES_MAX},
-    executor::{Call, names_other_keyspace, only_for_etcd},
+    executor::{Call, names_other_keyspace, only_for_etcd, rows_lost},
     reads::SLICE_BYTES,
 };
 use bytes::Bytes;
@@ -90,6 +90,10 @@ impl Call<'_> {
     /// and the bytes of the previous rows that the answer will have.
     fn check_write(&self, request: op::Request) -> Result<(AskedWrite, kv::Write, u64), Error> {
         let op = request.op.ok_or_else(op::unknown)?;
+        if self.is_closed && !is_restore(&op) {
+            return Err(rows_lost(self.partition.id));
+        }
+
         let (answer_bytes_max, is_batch, is_part) = (answer_bytes_max(&op), op.key().is_none(), self.is_part(&op)?);
         // Rights were checked for the keyspaces that the rows name. Such a request comes here only if this node's map has
         // changed since it was put into its bundle.
@@ -173,6 +177,10 @@ impl Call<'_> {
             done => answer_of(asked, done, |_| info.clone()),
         })
     }
+}
+
+const fn is_restore(op: &op::Op) -> bool {
+    matches!(op, op::Op::Write(batch) if batch.restores)
 }
 
 /// Checks that a write to the store of etcd's API only adds rows of a backup. Any other would have no revision.

@@ -5,6 +5,7 @@ use super::{
     setup::{Setup, free_address},
     wait_until,
 };
+use crate::processes::advice::command_in;
 use serde_json::json;
 use std::fs;
 
@@ -69,7 +70,7 @@ fn an_import_follows_through_interruptions_and_compactions() {
     following.wait_for("is current");
     assert!(setup.etcdctl(&setup.store, "get k00001").unwrap_err().contains("its import has not finished"));
     let doctor = setup.meridian("cluster doctor").unwrap();
-    assert!(doctor.contains(&format!("meridian etcd import http://{address}")), "{doctor}");
+    let finish = command_in(&doctor, "etcd import");
     let lease = setup.grant(&etcd, 600);
     setup.etcdctl(&etcd.flags, &format!("put leased yes --lease {lease}")).unwrap();
     setup.etcdctl(&etcd.flags, "del k000 --prefix").unwrap();
@@ -92,7 +93,8 @@ fn an_import_follows_through_interruptions_and_compactions() {
     for words in ["del k00999", "put k00201 changed", "put a 1", "compact 11"] {
         setup.etcdctl(&etcd.flags, words).unwrap();
     }
-    assert_eq!(setup.import(&format!("{address} --idle 0s"))["written"], 3, "only the differences are written");
+    let finished = setup.import(&format!("{} --idle 0s", &finish["meridian etcd import".len()..]));
+    assert_eq!(finished["written"], 3, "only the differences are written");
     assert_eq!(setup.content(&setup.store), setup.content(&etcd.flags));
 }
 

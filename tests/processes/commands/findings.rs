@@ -1,7 +1,13 @@
-//! The status, the doctor and the metrics show the same findings.
+//! The status, the doctor and the metrics show the same findings, and their advice helps.
 
-use super::fleet::{Fleet, PATIENCE, Ports, eventually, meridian};
-use crate::processes::storage::host::page;
+use super::{
+    etcd_json,
+    fleet::{Fleet, PATIENCE, Ports, eventually, meridian},
+};
+use crate::processes::{
+    advice::command_in,
+    storage::host::{page, shows},
+};
 use serde_json::{Value, json};
 use std::{
     fs,
@@ -60,6 +66,9 @@ async fn no_output_hides_a_warning() {
         assert!(found["findings"].as_array().unwrap().contains(&finding), "{found}");
         assert!(found["warnings"].as_array().unwrap().contains(&finding["text"]), "{found}");
     }
+
+    fleet.follow(&command_in(&warning, "cluster upgrade"));
+    fleet.is_rid_of("upgrade_unfinished").await;
 }
 
 #[tokio::test]
@@ -76,6 +85,66 @@ async fn a_node_tells_that_it_cannot_write_its_owner_file() {
     fs::remove_dir(&in_the_way).unwrap();
     fleet.ok(&["kv", "put", "a", "2"]);
     counts(&fleet, 0, ("owner_unwritten", "warning"), 0).await;
+}
+
+#[tokio::test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
+async fn the_command_of_each_warning_ends_it() {
+    let fleet = Fleet::unformed(3, &[]).await;
+    let waiting = eventually(PATIENCE, "all nodes wait", || async {
+        let text = listed(&fleet, 0, "not_running").await["text"].to_string();
+        if text.contains("neither") { Ok(text) } else { Err(text) }
+    });
+    fleet.follow(&command_in(&waiting.await, "init"));
+    fleet.is_rid_of("not_running").await;
+
+    let _on_moon = Replaced(fleet.command(3).args(["--zone", "moon"]).spawn().unwrap());
+    shows("moon", || fleet.follow("meridian node list")).await;
+    let no_folder = fleet.data(0).with_file_name("no folder");
+    fs::write(&no_folder, "").unwrap();
+    for (cause, kind, words) in [
+        ("node drain n2", "drained", "node resume"),
+        ("keyspace create small --replicas 1", "small_keyspace", "keyspace alter"),
+        ("keyspace create far --leaders-in moon; meridian node decommission n4", "leader_zone", "keyspace alter"),
+        (&format!("backup create '{}' --schedule 6h || true", no_folder.display()), "backup_late", "backup schedule"),
+    ] {
+        fleet.follow(&format!("meridian {cause}"));
+        fleet.follow(&fleet.advice(kind, words).await);
+        fleet.is_rid_of(kind).await;
+    }
+}
+
+#[tokio::test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
+async fn a_node_that_is_out_of_contact_is_replaced_or_removed_as_advised() {
+    let mut fleet = Fleet::start(3, &[]).await;
+    fleet.ok(&["kv", "put", "k", "v"]);
+    fleet.kill([2]);
+    fs::remove_dir_all(fleet.data(2)).unwrap();
+    fleet.follow(&fleet.advice("out_of_contact", "node replace").await);
+    fleet.start_all();
+    fleet.is_rid_of("out_of_contact").await;
+
+    let without_replicas = Replaced(fleet.command(3).args(["--weight", "0.01"]).spawn().unwrap());
+    shows("joined the cluster", || fleet.log_of(3)).await;
+    drop(without_replicas);
+    fleet.follow(&fleet.advice("out_of_contact", "node decommission").await);
+    fleet.is_rid_of("out_of_contact").await;
+    assert_eq!(fleet.ok(&["kv", "get", "k", "--raw"]), b"v");
+}
+
+#[tokio::test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
+async fn an_unknown_client_of_etcd_gets_a_user_as_advised() {
+    let ports = Ports::reserve();
+    let etcd = &ports.address(0);
+    let fleet = Fleet::start(1, &["--etcd-listen", etcd]).await;
+    etcd_json::call(etcd, "kv/put", &json!({ "key": "AA==" }));
+    fleet.follow("meridian keyspace create _etcd.shop; meridian user add shop --etcd-store shop");
+    etcd_json::post(etcd, "auth/authenticate", r#"{"name": "patroni", "password": "any"}"#).unwrap();
+
+    fleet.follow(&fleet.advice("etcd_names_unknown", "user add").await.replace("NAME", "patroni"));
+    fleet.is_rid_of("etcd_names_unknown").await;
 }
 
 /// A node that runs with its own command, in the place of one of the fleet.

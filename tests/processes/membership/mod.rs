@@ -10,7 +10,7 @@
 
 mod addresses;
 mod forming;
-mod identity;
+pub(super) mod identity;
 pub(super) mod replace;
 #[cfg(target_os = "linux")]
 mod slow_start;

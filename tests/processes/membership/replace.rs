@@ -4,6 +4,7 @@ use super::{
     fleet::{Fleet, PATIENCE, eventually, meridian, refused},
     identity::ids,
 };
+use crate::processes::advice::command_in;
 use futures_util::future::join_all;
 use std::{
     fs,
@@ -123,7 +124,14 @@ async fn an_old_copy_that_lacks_acknowledged_entries_is_refused() {
     fs::rename(copy, fleet.data(2)).unwrap();
     let mut command = elsewhere(&fleet, &fleet.data(2));
     command.args(["--advertise", &fleet.address(2)]);
-    assert_refused(refused(command).await, &["IDENTITY_MISMATCH", "has acknowledged the log", "old copy"]);
+    let refusal = refused(command).await;
+    assert_refused(refusal.clone(), &["IDENTITY_MISMATCH", "has acknowledged the log", "old copy"]);
+
+    fleet.follow(&command_in(&refusal.1, "node replace"));
+    fs::remove_dir_all(fleet.data(2)).unwrap();
+    fleet.start_all();
+    fleet.healthy().await;
+    assert_eq!(rows.count(..).deadline(PATIENCE).await.unwrap(), 64);
 }
 
 #[tokio::test]

@@ -1,6 +1,7 @@
 //! Bits flip in the files of nodes that run, and of one that is stopped.
 
-use super::fleet::{Fleet, PATIENCE, eventually, meridian, refused};
+use super::fleet::{Fleet, PATIENCE, eventually, refused};
+use crate::processes::advice::command_in;
 use serde_json::Value;
 use std::{
     fs,
@@ -8,7 +9,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-const IN_SNAPSHOT: &str = "a value in a snapshot";
+pub(super) const IN_SNAPSHOT: &str = "a value in a snapshot";
 pub(super) const IN_LOG: &str = "a value in the log";
 
 fn files(dir: &Path) -> Vec<PathBuf> {
@@ -33,7 +34,7 @@ pub(super) async fn place_of(text: &str, dir: &Path) -> (PathBuf, usize) {
     eventually(PATIENCE, text, || async { find().ok_or_else(|| "no file has it".to_owned()) }).await
 }
 
-async fn flip_in(text: &str, dir: &Path) -> PathBuf {
+pub(super) async fn flip_in(text: &str, dir: &Path) -> PathBuf {
     let (path, offset) = place_of(text, dir).await;
     flip(&path, offset);
     path
@@ -93,12 +94,36 @@ async fn the_files_of_all_running_nodes_are_named_and_repaired() {
     for path in &damaged {
         assert!(report.to_string().contains(&format!("{}: damaged at offset", path.display())), "{path:?} in {report}");
     }
-    let (code, report) = verify(&fleet, &["--repair"]);
-    assert_eq!((code, &report["repaired"]), (9, &damaged.len().into()));
+    repair_as_advised(&fleet, "file_damaged", &format!("{} cases", damaged.len())).await;
     fleet.kill_all();
     fleet.start_all();
     assert_whole(&fleet).await;
-    until_doctor_says(&fleet, "has found damage 5 times within a week").await;
+    fleet.is_rid_of("repeated_damage").await;
+}
+
+async fn repair_as_advised(fleet: &Fleet, kind: &str, cases: &str) {
+    let ran = fleet.paste(&fleet.advice(kind, "cluster verify").await);
+    let is_repaired = String::from_utf8_lossy(&ran.stderr).contains(&format!("{cases} of damage, now repaired"));
+    assert!(is_repaired && ran.status.code() == Some(9), "{ran:?}");
+}
+
+#[tokio::test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
+async fn a_machine_with_repeated_damage_is_given_up_as_advised() {
+    let mut fleet = Fleet::start(4, &[]).await;
+    fleet.ok(&["kv", "put", "k", "v"]);
+    for _ in 0..3 {
+        fleet.terminate(3).await;
+        fleet.start_node(3);
+        fleet.healthy().await;
+        flip(&fleet.data(3).join("identity.json"), 20);
+        assert_eq!(verify(&fleet, &[]).1["repaired"], 1);
+    }
+
+    fleet.follow(&fleet.advice("repeated_damage", "node decommission").await);
+    fleet.terminate(3).await;
+    until_doctor_says(&fleet, "no problems").await;
+    assert_eq!(fleet.ok(&["kv", "get", "k", "--raw"]), b"v");
 }
 
 #[tokio::test]
@@ -116,7 +141,7 @@ async fn a_replica_that_cannot_open_blocks_a_drain_until_it_is_made_again() {
     let drain = fleet.run(&["node", "drain", &fleet.address(2)]);
     assert!(!drain.status.success() && String::from_utf8_lossy(&drain.stderr).contains("is damaged"), "{drain:?}");
 
-    assert_eq!(verify(&fleet, &["--repair"]).1["repaired"], 1);
+    repair_as_advised(&fleet, "replica_damaged", "1 case").await;
     assert_whole(&fleet).await;
     let kept = files(&fleet.data(1).join("snapshots/damaged"));
     assert!(kept.iter().any(|path| fs::read(path).unwrap() == rotten), "{kept:?}");
@@ -141,10 +166,7 @@ async fn a_start_repairs_a_damaged_file_or_names_the_command_that_does() {
         if !["map.bin", "sums.json"].contains(&name) {
             let (code, stderr) = refused(fleet.command(index)).await;
             assert!(code == Some(1) && stderr.contains(name.split('/').next().unwrap()), "{name}: {stderr}");
-            let command =
-                stderr.lines().map(str::trim).find(|line| line.starts_with("meridian node replace")).expect(&stderr);
-            let ran = meridian().args(command.split(' ').skip(1)).output().unwrap();
-            assert!(ran.status.success(), "{ran:?}");
+            fleet.follow(&command_in(&stderr, "node replace"));
         }
         fleet.start_node(index);
         eventually(PATIENCE, "the node is back", || async {

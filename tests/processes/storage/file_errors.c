@@ -1,4 +1,5 @@
-/* A preloaded library that makes file operations fail. The link $FILE_ERROR says "OPERATION ERRNO PART_OF_PATH". */
+/* A preloaded library that makes file operations fail. The link $FILE_ERROR says "OPERATION ERRNO PART_OF_PATH".
+ * The folder $FILE_ERROR_MET appears when one has failed. */
 
 #define _GNU_SOURCE
 #include <errno.h>
@@ -7,6 +8,7 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/stat.h>
 #include <sys/syscall.h>
 #include <unistd.h>
 
@@ -15,9 +17,11 @@ static int fails_at(const char *operation, const char *path) {
     int number;
     if (readlink(getenv("FILE_ERROR"), order, sizeof order - 1) < 0) return 0;
     if (sscanf(order, "%15s %d %255s", wanted, &number, part) != 3) return 0;
+    if (strcmp(wanted, operation) != 0 || strstr(path, part) == NULL) return 0;
 
+    mkdir(getenv("FILE_ERROR_MET"), 0700);
     errno = number;
-    return strcmp(wanted, operation) == 0 && strstr(path, part) != NULL;
+    return 1;
 }
 
 static int fails(const char *operation, int file) {
@@ -43,6 +47,8 @@ ssize_t pwrite64(int file, const void *bytes, size_t count, off64_t at) {
 }
 
 int fsync(int file) { return fails("sync", file) ? -1 : syscall(SYS_fsync, file); }
+
+int fdatasync(int file) { return fails("sync", file) ? -1 : syscall(SYS_fdatasync, file); }
 
 int rename(const char *from, const char *to) {
     return fails_at("rename", from) ? -1 : renameat(AT_FDCWD, from, AT_FDCWD, to);

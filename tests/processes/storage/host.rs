@@ -92,15 +92,31 @@ async fn nodes_without_their_files_acknowledge_nothing_and_their_rows_are_saved(
             .await;
     }
     run(&fleet, "kv put late 1 --deadline 2s").unwrap_err();
-    shows("meridian backup create TARGET --from-memory --users", || doctor(&fleet, "")).await;
+    let save = fleet.advice("files_lost", "backup create").await;
     let folder = tempfile::tempdir().unwrap();
     let target = folder.path().display();
-    succeeds(&fleet, &format!("backup create {target} --from-memory --users")).await;
+    succeeds(&fleet, &save["meridian".len()..].replace("TARGET", &target.to_string())).await;
     drop(fleet);
 
     let fleet = Fleet::start(3, &[]).await;
     run(&fleet, &format!("backup restore {target} --users")).unwrap();
     assert_eq!(run(&fleet, "kv scan --keyspace orders -o plain").unwrap(), before);
+}
+
+#[tokio::test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
+async fn one_node_without_its_files_is_replaced_as_advised() {
+    let mut fleet = Fleet::start(3, &[]).await;
+    fleet.ok(&["kv", "put", "k", "v"]);
+    fs::remove_file(fleet.data(1).join("identity.json")).unwrap();
+    let replace = fleet.advice("files_lost", "node replace").await;
+
+    fleet.terminate(1).await;
+    fleet.follow(&replace);
+    fs::remove_dir_all(fleet.data(1)).unwrap();
+    fleet.start_all();
+    fleet.is_rid_of("files_lost").await;
+    assert_eq!(fleet.ok(&["kv", "get", "k", "--raw"]), b"v");
 }
 
 #[tokio::test]

@@ -10,6 +10,7 @@
 //! | `host` | nodes notice lost files, a lack of descriptors, and faults of certificates |
 //! | `invariants` | a node that breaks an invariant of Raft stops |
 //! | `losses` | lost rows never look like no rows; the printed commands bring them back |
+//! | `lost_partitions` | a partition without a sound majority comes back by the doctor's advice |
 //! | `memory` | the limit holds for the whole process, freed memory returns, and repeated kills are noticed |
 //! | `parts` | a node does not start with a part of its files |
 //! | `rescue` | a cluster continues from one node; a data directory becomes a backup |
@@ -26,6 +27,7 @@ mod hung_disk;
 #[cfg(debug_assertions)]
 mod invariants;
 mod losses;
+mod lost_partitions;
 mod memory;
 mod parts;
 pub(super) mod rescue;

@@ -1,6 +1,7 @@
 //! Ways out when a cluster cannot go on: `meridian cluster recover`, and `meridian backup create --data`.
 
 use super::fleet::{Fleet, PATIENCE, eventually, meridian, refused};
+use crate::processes::advice::command_in;
 use meridian::{
     client::{Client, ErrorKind},
     proto::{
@@ -81,7 +82,7 @@ async fn a_cluster_continues_from_the_one_node_that_is_left() {
     assert_eq!(fleet.run(&["cluster", "recover"]).status.code(), Some(2), "nothing happens without the flag");
     assert!(!fleet.run(&["kv", "put", "k", "v"]).status.success());
 
-    let done = String::from_utf8(fleet.ok(&["cluster", "recover", "--accept-data-loss"])).unwrap();
+    let done = fleet.follow_recovery(&fleet.advice("no_quorum", "cluster recover").await);
     assert!(done.contains("the cluster runs again"), "{done}");
     let json = |words: [&str; 4]| serde_json::from_slice::<Value>(&fleet.ok(&words)).unwrap();
     assert_eq!(json(["keyspace", "show", "hashed", "-ojson"])["failures_tolerated_eventual"], 0);
@@ -165,6 +166,13 @@ async fn copies_of_different_times_make_one_backup_and_no_cluster() {
     fleet.client().await.keyspace("default").put("100", "later").deadline(PATIENCE).await.unwrap();
     let (code, said) = refused(fleet.command(2)).await;
     assert!(code == Some(1) && said.contains("older copies") && !said.contains("invariant"), "{said}");
+    let newest = folder.path().join("newest");
+    fleet.follow(&command_in(&said, "backup create").replace("TARGET", newest.to_str().unwrap()));
+    fleet.follow(&command_in(&said, "node replace"));
+    fleet.start_all();
+    fleet.healthy().await;
+    fleet.ok(&["backup", "restore", newest.to_str().unwrap(), "--keyspace", "default", "--as", "saved"]);
+    assert_eq!(fleet.ok(&["kv", "get", "100", "--raw", "--keyspace", "saved"]), b"2");
     drop(fleet);
 
     let fleet = Fleet::start(1, &[]).await;

@@ -9,9 +9,10 @@
 //! * requests that failed are repeated after all faults are healed, so that every run ends in a known state.
 
 use crate::world::World;
+use meridian_base::error::{Error, Reason};
 use meridian_base::key::{DRIVER, NodeId, PartitionId};
 use meridian_env::spawn;
-use meridian_node::{recover_partition, survey_partition};
+use meridian_node::{RecoverySource, recover_partition, survey_partition};
 use meridian_placement::{Command, Map, Partition, Reply, Standing};
 use std::{
     collections::BTreeSet,
@@ -142,6 +143,9 @@ impl Operator {
                     let node = world.node(*via);
                     let recovered = async move {
                         let survey = survey_partition(&node, id, None).await?;
+                        if let RecoverySource::Empty(_) = survey.choice {
+                            return Err(Error::new(Reason::Unreachable, "the survivor is not back yet"));
+                        }
                         recover_partition(&node, &survey, Instant::now() + DRIVE_DEADLINE).await
                     };
                     let recovered = world.on(*via, recovered).await;

@@ -3,7 +3,7 @@
 //! If a majority of its nodes were really lost, the placement driver and the partitions of all workloads would lose their
 //! quorum, too. So only the node of that replica is disconnected for a while, and the survey is made up: it is that of
 //! an operator who could not reach the other replicas. These go on until they hear of the recovery, so clients and backups
-//! read writes that are lost afterwards.
+//! read writes that are lost afterwards. In some runs the operator finds no replica at all, and accepts the loss only at the end.
 
 use super::context::{Context, POLL, key_of, pause};
 use crate::{
@@ -13,10 +13,11 @@ use crate::{
 use bytes::Bytes;
 use futures_util::future::{join, join_all};
 use meridian_base::key::{NodeId, Replica, Span, position};
-use meridian_node::{Survey, recover_partition};
+use meridian_node::{Node, RecoverySource, Survey, recover_partition};
 use meridian_placement::{
-    Partition,
-    recovery::{SurveyedReplica, Survivor, TERM_GAP},
+    Command, Partition,
+    backups::MarkKeyspace,
+    recovery::{BeginEmpty, SurveyedReplica, Survivor, TERM_GAP},
 };
 use meridian_proto::{
     op::{Answer, Op},
@@ -129,11 +130,20 @@ async fn attempt(context: &Context, rows: &Rows, rng: &mut StdRng) -> bool {
     let now = context.partitions(KEYSPACE).into_iter().find(|now| now.id == partition.id);
     let asked = now.and_then(|now| survey(world, now, survivor)).zip(via);
     let is_asked = asked.is_some();
-    if let Some((survey, via)) = asked {
+    if let Some((mut survey, via)) = asked {
         let here = world.node(n).partition(partition.id).expect("it was surveyed");
         let version = |key: &Bytes| here.group().read(|machine, _| Some(machine.store().get(key).ok()??.version));
-        let had =
+        let mut had: BTreeMap<_, _> =
             rows.written.lock().iter().filter_map(|write| Some((write.key.clone(), version(&write.key)?))).collect();
+        // The checks of backups expect whole ones.
+        if context.has_level(BeginEmpty::LEVEL)
+            && context.plan.backups.is_none()
+            && context.stream("no survivor").random_bool(0.4)
+        {
+            survey.choice = RecoverySource::Empty(survivor.node);
+            had.clear();
+        }
+
         *rows.asked.lock() = Some(Asked { span: survey.partition.span.clone(), survivor: (n, world.lives(n)), had });
         world.note(format_args!("{} is to be recovered: {:?}", partition.id, survey.choice));
         let recover =
@@ -165,11 +175,41 @@ fn survey(world: &World, partition: Partition, survivor: Replica) -> Option<Surv
         bounds: group.read(|machine, _| machine.store().epoch()),
         confirmed: false,
     };
-    Some(Survey { partition, replies: BTreeMap::new(), choice: Survivor { survivor, held, term: status.term } })
+    Some(Survey {
+        partition,
+        replies: BTreeMap::new(),
+        choice: RecoverySource::Survivor(Survivor { survivor, held, term: status.term }),
+    })
+}
+
+/// Checks that a partition that has begun empty has served nothing, and opens it.
+async fn accept_loss(context: &Context, rows: &Rows) {
+    let world = &context.world;
+    let Some(map) = world.map() else { return };
+    if !context.partitions(KEYSPACE).iter().any(|partition| map.is_closed(partition)) {
+        return;
+    }
+
+    world.count("recovery/began-empty");
+    let found = context.rows(KEYSPACE).await;
+    if found.is_ok() || rows.written.lock().iter().any(|write| write.is_of_new_group) {
+        context.fail("closed-partition-served", format!("the scan gives {:?} rows", found.map(|rows| rows.len())));
+    }
+
+    let accept = |node: Arc<Node>, deadline| async move {
+        node.driver()
+            .execute(&Command::MarkKeyspace(MarkKeyspace { name: KEYSPACE.into(), marking: None }), deadline)
+            .await
+    };
+    let attempt = || async {
+        context.on(world.running()[0], accept).await.ok_or("no answer")?.map_err(|error| error.to_string())
+    };
+    context.demand("the loss is accepted", attempt).await;
 }
 
 /// Checks that only writes are lost that the old group has acknowledged, and that the chosen replica lacked.
 pub(super) async fn check(context: &Context, rows: &Rows) {
+    accept_loss(context, rows).await;
     let Some(found) = context.demand("a recovered keyspace is read", || context.rows(KEYSPACE)).await else { return };
     let layout = context.world.map().and_then(|map| Some(map.keyspace_by_name(KEYSPACE)?.layout)).expect("it was read");
     let (written, asked) = (rows.written.lock(), rows.asked.lock());

@@ -310,6 +310,9 @@ class RecoverPartitionReply:
     losses: list[str]
     #: Commands that bring back from a backup what may be lost.
     restore_commands: list[str]
+    #: Whether no replica is left. The partition then begins without rows on `survivor`, and refuses
+    #: calls until it is restored.
+    begins_empty: bool
 
 
 @dataclass(frozen=True)

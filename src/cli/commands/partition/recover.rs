@@ -1,4 +1,4 @@
-//! `meridian partition recover`: recovers a partition that has lost its majority for good, from one remaining replica.
+//! `meridian partition recover`: recovers a partition that has lost its majority for good.
 
 use crate::{
     commands::backup::connection_options,
@@ -48,6 +48,7 @@ pub async fn run(args: &Recover, options: &Options, output: &mut Output) -> Resu
             "partition": partition,
             "recovered": reply.recovered,
             "survivor": reply.survivor,
+            "begins_empty": reply.begins_empty,
             "replicas": reply.replicas.iter().map(replica_json).collect::<Vec<_>>(),
             "losses": reply.losses,
             "restore_commands": reply.restore_commands,
@@ -65,17 +66,23 @@ pub async fn run(args: &Recover, options: &Options, output: &mut Output) -> Resu
             }
         }
     }
+
+    let source = if reply.begins_empty { "without any rows".to_owned() } else { format!("from n{}", reply.survivor) };
     if !reply.recovered {
         return Err(Failure::Usage(format!(
-            "nothing was changed; to recover p{partition} from n{} and accept these losses, add --accept-data-loss",
-            reply.survivor
+            "nothing was changed; to recover p{partition} {source} and accept these losses, add --accept-data-loss"
         )));
     }
+
+    let is_closed = reply.begins_empty && !reply.restore_commands.is_empty();
+    let next = if is_closed {
+        "it refuses calls until they are restored"
+    } else {
+        "its other replicas are rebuilt automatically"
+    };
     match output.format {
         Format::Table => output.sentence(&format!(
-            "recovered p{partition} from n{}; its other replicas are rebuilt automatically, and `meridian partition \
-             why p{partition}` shows what was done",
-            reply.survivor
+            "recovered p{partition} {source}; {next}, and `meridian partition why p{partition}` shows what was done"
         )),
         Format::Json | Format::Plain => Ok(()),
     }

@@ -1,0 +1,139 @@
+//! A partition without a sound majority comes back by the doctor's advice, and never looks empty meanwhile.
+
+use super::{
+    backups::{json, ok},
+    damage::{IN_SNAPSHOT, assert_whole, filled, flip_in, place_of, until_doctor_says, verify},
+    fleet::{Fleet, PATIENCE},
+    host::{page, run, shows},
+};
+use crate::processes::{advice::command_in, membership::identity::ids};
+use std::fs;
+
+/// Damages the snapshots that have this text on these nodes, while they are stopped.
+async fn damage(fleet: &mut Fleet, nodes: std::ops::Range<usize>, text: &str) {
+    fleet.kill(nodes.clone());
+    for index in nodes {
+        flip_in(text, &fleet.data(index).join("snapshots")).await;
+    }
+    fleet.start_all();
+}
+
+/// A check waits for the repairs that are under way, and lists them.
+async fn assert_repaired(fleet: &Fleet) {
+    let (_, report) = verify(fleet, &[]);
+    assert_eq!(report["damaged"], report["repaired"]);
+    assert_whole(fleet).await;
+}
+
+fn assert_closed(fleet: &Fleet, line: &str) {
+    let said = run(fleet, &format!("{line} --deadline 30s")).unwrap_err();
+    assert!(said.contains("has lost all rows"), "{line}: {said}");
+}
+
+#[tokio::test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
+async fn damaged_replicas_are_recovered_from_the_sound_one_or_else_from_a_backup() {
+    let mut fleet = filled(&[]).await;
+    damage(&mut fleet, 0..2, IN_SNAPSHOT).await;
+    fleet.follow_recovery(&fleet.advice("replica_damaged", "partition recover").await);
+    assert_repaired(&fleet).await;
+
+    ok(&fleet, &format!("backup create {}", fleet.data(9).display()));
+    (0..2).for_each(|index| fs::remove_dir_all(fleet.data(index).join("snapshots/damaged")).unwrap_or_default());
+    damage(&mut fleet, 0..3, IN_SNAPSHOT).await;
+    until_doctor_says(&fleet, "begin p1 empty").await;
+    let recovered = fleet.follow_recovery(&fleet.advice("replica_damaged", "partition recover").await);
+    assert!(recovered.contains("ALL rows of p1 are lost"), "{recovered}");
+    assert_closed(&fleet, "kv get a");
+
+    fleet.follow(&command_in(&recovered, "backup restore"));
+    assert_repaired(&fleet).await;
+    for index in 0..3 {
+        shows("200 OK", || page(&fleet, index, "/readyz")).await;
+    }
+}
+
+#[tokio::test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
+async fn a_damaged_placement_driver_is_recovered_from_its_sound_replica() {
+    const NAME: &str = "known-to-the-driver";
+    let mut fleet = Fleet::start(3, &["--set", "raft.snapshot_bytes=4KiB"]).await;
+    ok(&fleet, "kv put k v");
+    for number in 0..30 {
+        ok(&fleet, &format!("user add {NAME}{number} --read default"));
+    }
+    for index in 0..2 {
+        place_of(NAME, &fleet.data(index).join("snapshots")).await;
+    }
+    damage(&mut fleet, 0..2, NAME).await;
+    let recover = fleet.advice("replica_damaged", "cluster recover").await;
+
+    fleet.kill(0..2);
+    fleet.follow_recovery(&recover);
+    (0..2).for_each(|index| fs::remove_dir_all(fleet.data(index)).unwrap());
+    fleet.start_all();
+    fleet.is_rid_of("replica_damaged").await;
+    assert_eq!(ok(&fleet, "kv get k --raw"), "v");
+}
+
+/// Kills the node with the only replica of the first partition of `rows`, and begins its partitions empty.
+async fn lose_first_partition(fleet: &mut Fleet) {
+    let partitions = fleet.client().await.admin().partitions("rows").await.unwrap().partitions;
+    let node = partitions[0].replicas[0].node;
+    assert!(partitions[1..].iter().all(|other| other.replicas[0].node != node), "{partitions:?}");
+    let (address, ..) = ids(fleet).await.into_iter().find(|(_, id, _)| *id == node).unwrap();
+    let index = fleet.addresses().iter().position(|other| *other == address).unwrap();
+    fleet.kill([index]);
+
+    fleet.follow_recovery(&fleet.advice("no_quorum", "partition recover").await);
+    // The old replica must not come back to life.
+    fleet.start_all();
+}
+
+#[tokio::test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
+async fn a_partition_without_any_replica_refuses_calls_until_it_is_restored_beside_newer_rows() {
+    let mut fleet = Fleet::start(3, &[]).await;
+    let target = fleet.data(9).display().to_string();
+    ok(&fleet, "keyspace create rows --replicas 1 --split-at m");
+    ok(&fleet, "keyspace alter rows --history 1h");
+    let rows = fleet.client().await.keyspace("rows");
+    for key in ["a", "b", "x", "y"] {
+        rows.put(key, "1").deadline(PATIENCE).await.unwrap();
+    }
+    ok(&fleet, &format!("backup create {target}"));
+    let before = json(&fleet, "kv put x 2 --keyspace rows").1["version"].as_str().unwrap().to_owned();
+    ok(&fleet, "kv del y --keyspace rows");
+    lose_first_partition(&mut fleet).await;
+
+    for line in ["get a", "get a --consistency eventual", "count", "scan", "put a 2 --if-absent", "incr a", "del a"] {
+        assert_closed(&fleet, &format!("kv {line} --keyspace rows"));
+    }
+    for [one, other] in [["a", "b"], ["x", "a"]] {
+        rows.batch().put(one, "3").put(other, "3").atomic().await.unwrap_err();
+    }
+    let first = ok(&fleet, "partition list --keyspace rows -o plain").lines().next().unwrap().to_owned();
+    assert!(run(&fleet, &format!("partition merge {first}")).unwrap_err().contains("waits for their restore"));
+    assert_eq!(ok(&fleet, "kv get x --raw --keyspace rows"), "2");
+    assert_eq!(json(&fleet, &format!("backup create {target} --patience 2s")).0, Some(8));
+
+    fleet.follow(&fleet.advice("keyspace_incomplete", "backup restore").await);
+    fleet.is_rid_of("keyspace_incomplete").await;
+    assert_eq!(ok(&fleet, "kv dump --keyspace rows"), "a\t1\nb\t1\nx\t2\n");
+    let past = run(&fleet, &format!("kv get a --at {before} --keyspace rows")).unwrap_err();
+    assert!(past.contains("HISTORY_COMPACTED"), "{past}");
+}
+
+#[tokio::test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
+async fn without_a_backup_the_operator_accepts_the_loss() {
+    let mut fleet = Fleet::start(3, &[]).await;
+    ok(&fleet, "keyspace create rows --replicas 1 --layout hashed --partitions 1");
+    ok(&fleet, "kv put a 1 --keyspace rows");
+    lose_first_partition(&mut fleet).await;
+    assert_closed(&fleet, "kv count --keyspace rows");
+
+    fleet.follow(&fleet.advice("keyspace_incomplete", "keyspace accept-loss").await);
+    fleet.is_rid_of("keyspace_incomplete").await;
+    assert_eq!(ok(&fleet, "kv count --keyspace rows -o plain"), "0\n");
+}
