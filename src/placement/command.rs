@@ -21,11 +21,10 @@ pub use encoding::{decode_answer, encode_answer};
 
 use super::{
     access::{SetRole, SetUser},
-    backups::{MarkKeyspace, ReportBackup},
+    backups::{BeginEmpty, MarkKeyspace, ReportBackup},
     ended::Sweep,
     map::{Keyspace, Standing},
     policies::{Dropped, SetQuota},
-    recovery::BeginEmpty,
     store_names::RetireStore,
 };
 use bytes::Bytes;

@@ -10,10 +10,9 @@
 
 use super::{
     access::{SetRole, SetUser, UsersMessage},
-    backups::{MarkKeyspace, ReportBackup},
+    backups::{BeginEmpty, MarkKeyspace, ReportBackup},
     ended::{Ended, Sweep},
     policies::{Dropped, Policies, SetQuota},
-    recovery::BeginEmpty,
     store_names::RetireStore,
 };
 use bytes::Bytes;

@@ -19,7 +19,9 @@
 //! * the log of the new replica starts at an index and a term that the old group cannot have reached. So reports,
 //!   messages and session tokens of the old group are always older than those of the new group.
 
+pub use super::backups::BeginEmpty;
 use super::{
+    backups::Part,
     codec::{self, DecodeError},
     command::{RecoverPartition, Refusal},
     decisions::DecisionRecord,
@@ -28,7 +30,7 @@ use super::{
 };
 use bytes::Bytes;
 use meridian_base::feature::Level;
-use meridian_base::key::{DRIVER, Epoch, NodeId, PartitionId, Replica, ReplicaId};
+use meridian_base::key::{DRIVER, Epoch, KeyspaceId, NodeId, PartitionId, Replica, ReplicaId};
 use meridian_base::words::{counted, verb};
 use serde::{Deserialize, Serialize};
 use std::{cmp::Reverse, collections::BTreeMap};
@@ -98,26 +100,21 @@ pub struct Survivor {
     pub term: u64,
 }
 
-/// Begins a partition without rows.
-#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
-pub struct BeginEmpty {
-    #[prost(uint64, tag = "1")]
-    pub(super) partition: u64,
-    /// The epoch of the partition when this was decided.
-    #[prost(uint64, tag = "2")]
-    bounds: u64,
-    #[prost(uint64, tag = "3")]
-    members: u64,
-    /// The node of the new replica.
-    #[prost(uint64, tag = "4")]
-    pub(super) node: u64,
-    /// A position that the lost logs cannot have reached.
-    #[prost(uint64, tag = "5")]
-    last_index: u64,
-    #[prost(uint64, tag = "6")]
-    term: u64,
-    #[prost(uint64, tag = "7")]
-    pub(super) wall_ms: u64,
+impl Map {
+    /// Whether a partition has lost all rows, and waits for their restore.
+    #[inline]
+    #[must_use]
+    pub fn is_closed(&self, partition: &Partition) -> bool {
+        !self.policies().incomplete.is_empty()
+            && self.closed_parts(partition.keyspace).iter().any(|part| part.span().overlaps(&partition.span))
+    }
+
+    /// The rows of the closed partitions of a keyspace.
+    #[must_use]
+    pub fn closed_parts(&self, keyspace: KeyspaceId) -> &[Part] {
+        let mark = self.keyspaces().get(&keyspace).and_then(|keyspace| self.policies().unusable(&keyspace.name));
+        mark.map_or(&[], |mark| &mark.closed)
+    }
 }
 
 impl BeginEmpty {

@@ -6,7 +6,7 @@
 use bytes::Bytes;
 use meridian_base::{
     error::{Error, Outcome, Reason},
-    key::{KeyKind, Span, Tokens, printable},
+    key::{KeyKind, PartitionId, Span, Tokens, printable},
 };
 use meridian_client::query;
 use meridian_kv as kv;
@@ -17,6 +17,13 @@ use meridian_proto::{op::Op, v1};
 /// Most bytes of rows in the answer to a request that names its partition. Such requests come from the client library
 /// and from other nodes. These accept messages of 16 MiB, and the message can have other answers as well.
 pub(super) const ROUTED_BYTES_MAX: u64 = 14 << 20;
+
+/// The error of a closed partition. Libraries and backups go on to treat it as they did before its recovery.
+#[cold]
+pub(crate) fn rows_lost(id: PartitionId) -> Error {
+    let message = format!("partition {id} has lost all rows, and refuses calls until they are restored");
+    Error::new(Reason::NoQuorum, message).retry_after(500).with("next", "`meridian cluster doctor` prints the command")
+}
 
 /// The rules that requests for one keyspace are checked against.
 #[derive(Clone, Copy)]

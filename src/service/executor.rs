@@ -208,7 +208,7 @@ impl Executor {
         let in_map = in_map.ok_or_else(|| self.not_here(id))?;
         let is_closed = map.is_closed(in_map);
         if is_closed && !op.is_write() {
-            return Err(rows_lost(id));
+            return Err(convert::rows_lost(id));
         }
 
         let rules = Rules::new(keyspace, &self.limits);
@@ -345,13 +345,6 @@ pub(crate) fn confirmed(node: &Node, error: Error, deadline: Instant) -> BoxFutu
             Err(unconfirmed) => unconfirmed,
         }
     })
-}
-
-/// The error of a closed partition. Libraries and backups go on to treat it as they did before its recovery.
-#[cold]
-pub(crate) fn rows_lost(id: PartitionId) -> Error {
-    let message = format!("partition {id} has lost all rows, and refuses calls until they are restored");
-    Error::new(Reason::NoQuorum, message).retry_after(500).with("next", "`meridian cluster doctor` prints the command")
 }
 
 /// The error of an ordinary write to the store of etcd's API.

@@ -7,8 +7,6 @@
 //! the loss.
 
 use super::Part;
-use crate::{Map, Partition};
-use meridian_base::key::KeyspaceId;
 
 /// The mark of a keyspace that lacks rows.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
@@ -32,6 +30,28 @@ pub struct Incomplete {
     /// From feature level 7 on: those of the rows whose partitions have begun empty. These accept only a restore.
     #[prost(message, repeated, tag = "6")]
     pub closed: Vec<Part>,
+}
+
+/// Begins a partition without rows, and marks it as closed.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub struct BeginEmpty {
+    #[prost(uint64, tag = "1")]
+    pub(crate) partition: u64,
+    /// The epoch of the partition when this was decided.
+    #[prost(uint64, tag = "2")]
+    pub(crate) bounds: u64,
+    #[prost(uint64, tag = "3")]
+    pub(crate) members: u64,
+    /// The node of the new replica.
+    #[prost(uint64, tag = "4")]
+    pub(crate) node: u64,
+    /// A position that the lost logs cannot have reached.
+    #[prost(uint64, tag = "5")]
+    pub(crate) last_index: u64,
+    #[prost(uint64, tag = "6")]
+    pub(crate) term: u64,
+    #[prost(uint64, tag = "7")]
+    pub(crate) wall_ms: u64,
 }
 
 /// The etcd from which a store is imported.
@@ -155,23 +175,6 @@ impl Incomplete {
             untouched.chain(lost).collect()
         };
         Self { parts: still_missing(&self.parts), closed: still_missing(&self.closed), ..self }
-    }
-}
-
-impl Map {
-    /// Whether a partition has lost all rows, and waits for their restore.
-    #[inline]
-    #[must_use]
-    pub fn is_closed(&self, partition: &Partition) -> bool {
-        !self.policies().incomplete.is_empty()
-            && self.closed_parts(partition.keyspace).iter().any(|part| part.span().overlaps(&partition.span))
-    }
-
-    /// The rows of the closed partitions of a keyspace.
-    #[must_use]
-    pub fn closed_parts(&self, keyspace: KeyspaceId) -> &[Part] {
-        let mark = self.keyspaces().get(&keyspace).and_then(|keyspace| self.policies().unusable(&keyspace.name));
-        mark.map_or(&[], |mark| &mark.closed)
     }
 }
 

@@ -2,9 +2,9 @@
 
 use super::{Answer, Command};
 use crate::{
+    backups::BeginEmpty,
     codec::{self, DecodeError},
     messages::{self, CommandMessage, NewCommand},
-    recovery::BeginEmpty,
 };
 use bytes::Bytes;
 use meridian_base::{feature::Level, key::KeyspaceId};

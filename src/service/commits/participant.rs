@@ -1,10 +1,7 @@
 //! Puts a step into the log of a partition that this node leads.
 
 use super::{hurry, messages::Voted};
-use crate::{
-    convert::{self, ROUTED_BYTES_MAX},
-    executor::rows_lost,
-};
+use crate::convert::{self, ROUTED_BYTES_MAX};
 use meridian_base::{
     error::{Error, Outcome, Reason},
     key::PartitionId,
@@ -112,7 +109,7 @@ fn admit(
         return Err(Error::new(Reason::KeyspaceUnknown, message).outcome(Outcome::NotApplied));
     }
     if is_prepare && is_closed(node, partition.id) {
-        return Err(rows_lost(partition.id).outcome(Outcome::NotApplied));
+        return Err(convert::rows_lost(partition.id).outcome(Outcome::NotApplied));
     }
 
     let prolongs_expired =

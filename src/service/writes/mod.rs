@@ -12,7 +12,7 @@ pub(crate) mod transactions;
 use super::{
     commits::hurry,
     convert::{self, ROUTED_BYTES_MAX},
-    executor::{Call, names_other_keyspace, only_for_etcd, rows_lost},
+    executor::{Call, names_other_keyspace, only_for_etcd},
     reads::SLICE_BYTES,
 };
 use bytes::Bytes;
@@ -91,7 +91,7 @@ impl Call<'_> {
     fn check_write(&self, request: op::Request) -> Result<(AskedWrite, kv::Write, u64), Error> {
         let op = request.op.ok_or_else(op::unknown)?;
         if self.is_closed && !is_restore(&op) {
-            return Err(rows_lost(self.partition.id));
+            return Err(convert::rows_lost(self.partition.id));
         }
 
         let (answer_bytes_max, is_batch, is_part) = (answer_bytes_max(&op), op.key().is_none(), self.is_part(&op)?);

@@ -6,14 +6,9 @@ use super::{
 };
 use meridian::client::Client;
 use rustix::io::Errno;
-use std::{
-    fs,
-    os::unix::fs::symlink,
-    path::PathBuf,
-    process::Command,
-    time::{Duration, Instant},
-};
+use std::{fs, os::unix::fs::symlink, path::PathBuf, process::Command, time::Duration};
 use tempfile::TempDir;
+use tokio::time::Instant;
 
 /// The first two nodes run with `file_errors.c`.
 struct FailingDisks {
