@@ -200,6 +200,7 @@ fn all_is_lost_only_if_each_replica_is_silent_or_unreadable() {
 #[test]
 fn a_partition_that_begins_empty_stays_closed_until_an_earlier_backup_has_filled_it() {
     let (mut state, before) = whole();
+    state.apply(Command::RaiseFeatureLevel(BeginEmpty::LEVEL)).unwrap();
     let node = before.members[0].node;
     let command = Command::BeginEmpty(BeginEmpty::new(state.map(), &before, node, 5_000));
     assert_eq!(Command::decode(&command.encode()).as_ref(), Ok(&command));
