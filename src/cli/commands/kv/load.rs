@@ -49,7 +49,7 @@ const READ_AHEAD: usize = 4;
 /// Write all rows of a CSV, TSV or JSON file, or of an export of etcd or Consul
 #[derive(Args, Debug)]
 pub struct Load {
-    /// File with rows; `-` is standard input
+    /// File with rows; `-` is standard input; in CSV and TSV, text that is not valid UTF-8 is read as Windows-1252
     file: PathBuf,
     /// Form of the file; by default its extension or its content decides
     #[arg(long, value_enum, ignore_case = true)]

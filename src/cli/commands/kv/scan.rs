@@ -17,8 +17,8 @@ use crate::{
 };
 use bytes::Bytes;
 use clap::Args;
-use meridian_base::error::Error;
 use meridian_base::words::{counted, verb};
+use meridian_base::{error::Error, key::Span};
 use meridian_client::{
     query::{range_of_span, span_of_query},
     router::{Reach, ReadAhead},
@@ -123,6 +123,9 @@ pub struct Scan {
     /// the names
     #[arg(long, value_name = "TEXT")]
     delimiter: Option<OsString>,
+    /// Continue a scan that has printed this key last; with --delimiter, the rest of its folder is left out
+    #[arg(long, value_name = "KEY", allow_hyphen_values = true)]
+    continue_after: Option<OsString>,
     /// Print keys without values
     #[arg(long)]
     keys_only: bool,
@@ -166,10 +169,32 @@ impl Scan {
         Ok(delimiter)
     }
 
+    /// The range of a request, without the keys up to `--continue-after`.
+    fn remaining_range(&self, keys: KeyText) -> Result<v1::KeyRange, Failure> {
+        let whole = self.range.whole_range(keys)?;
+        let Some(last) = &self.continue_after else { return Ok(whole) };
+        let last = keys.parse(last.as_bytes())?;
+        let span_of = |range| span_of_query(keys.kind, Some(&range), &Bytes::new());
+
+        let passed = match folder_of(&last, &self.range.prefix(keys)?, &self.delimiter(keys)?) {
+            Some(folder) => Span::prefix(&folder),
+            None => {
+                let bound = Some(v1::Bound { key: last, inclusive: true });
+                span_of(v1::KeyRange { lower: bound.clone(), upper: bound })?
+            }
+        };
+        let rest = match passed.end {
+            _ if self.reverse => Span::new(Bytes::new(), Some(passed.start)),
+            Some(end) => Span::new(end, None),
+            None => Span::new(Bytes::new(), Some(Bytes::new())),
+        };
+        Ok(range_of_span(&span_of(whole)?.intersect(&rest)))
+    }
+
     fn request(&self, keys: KeyText, options: &Options) -> Result<v1::ScanRequest, Failure> {
         let mut request = v1::ScanRequest {
             keyspace: options.keyspace.clone(),
-            range: Some(self.range.whole_range(keys)?),
+            range: Some(self.remaining_range(keys)?),
             offset: self.offset.unwrap_or(0),
             delimiter: self.delimiter(keys)?,
             limit: self.limit,
@@ -189,6 +214,13 @@ impl Scan {
         }
         Ok(request)
     }
+}
+
+/// The key up to and with the first delimiter after the prefix, if it has one.
+fn folder_of(key: &Bytes, prefix: &[u8], delimiter: &[u8]) -> Option<Bytes> {
+    let name = key.strip_prefix(prefix).filter(|_| !delimiter.is_empty())?;
+    let at = name.windows(delimiter.len()).position(|bytes| bytes == delimiter)?;
+    Some(key.slice(..prefix.len() + at + delimiter.len()))
 }
 
 /// Prints the rows of a range.
