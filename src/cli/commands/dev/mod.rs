@@ -3,6 +3,7 @@
 //! Invariant: the cluster runs until it is told to stop, also if nobody can read its output.
 
 pub mod demo;
+mod piped;
 pub(crate) mod switches;
 
 use crate::{

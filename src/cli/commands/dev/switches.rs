@@ -1,5 +1,6 @@
-//! Kills and restarts the nodes of `meridian dev`, when somebody asks for that on the keyboard or in the web console.
+//! Kills and restarts the nodes of `meridian dev`, when somebody asks for that on the keyboard, in the web console or by a pipe.
 
+use super::piped;
 use crate::output::print_message;
 use meridian_server::dev::{DevCluster, Switch};
 use rustix::{io::ioctl_fionread, process::getpgrp, termios::tcgetpgrp};
@@ -19,6 +20,7 @@ pub(crate) fn has_keyboard() -> bool {
 /// Serves requests for ever. `has_console` is false if the console may have users who must not kill nodes.
 pub(crate) async fn serve(cluster: &mut DevCluster, has_console: bool, has_disk: bool) {
     let (switches, mut asked) = mpsc::channel(4);
+    let mut commands = piped::commands();
     let terminal = || Receiver::from_file_unchecked(File::from(io::stdin().as_fd().try_clone_to_owned()?));
     let mut terminal = has_keyboard().then(terminal).and_then(Result::ok);
     let addresses = cluster.addresses();
@@ -33,6 +35,10 @@ pub(crate) async fn serve(cluster: &mut DevCluster, has_console: bool, has_disk:
         }
         let (index, runs) = tokio::select! {
             Some(Switch { address, runs }) = asked.recv() => (addresses.iter().position(|known| *known == address), Some(runs)),
+            Some(command) = commands.recv() => {
+                piped::answer(cluster, &command).await;
+                continue;
+            }
             line = typed(terminal.as_ref()) => {
                 let Ok(line) = line else {
                     terminal = None;
