@@ -17,7 +17,7 @@ steps_for() {
         # Tests run the programs on these pages.
         docs/use/go.md | docs/use/java.md | docs/use/python.md | docs/use/typescript.md) echo "conformance:$(basename "$1" .md)" ;;
         docs/use/rust.md | docs/use/transactions.md | docs/use/leases.md) echo doc-tests ;;
-        docs/use/errors.md) echo conformance ;;
+        docs/use/errors.md | docs/use/calls.md | examples/*/*) echo conformance ;;
         docs/use/grpc.md) echo recipes ;;
         docs/* | *.md) echo manual quick-tests ;;
 

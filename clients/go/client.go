@@ -19,6 +19,7 @@ package meridian
 import (
 	"context"
 	"net"
+	"sync"
 	"sync/atomic"
 	"time"
 )
@@ -33,6 +34,8 @@ type Client struct {
 	sessions, previousSessions writeSessions
 	// The size of the calls that have not ended.
 	pendingBytes atomic.Int64
+	// The messages of warnOnce.
+	warned sync.Map
 	// Ends with Close.
 	ctx    context.Context
 	cancel context.CancelFunc

@@ -136,6 +136,12 @@ func (s *settings) log() *slog.Logger {
 	return s.logger
 }
 
+func (c *Client) warnOnce(message string) {
+	if _, hasWarned := c.warned.LoadOrStore(message, true); !hasWarned {
+		c.settings.log().Warn("meridian: " + message)
+	}
+}
+
 // report passes an event of a connection to the log and to the hook. The caller holds no mutex.
 func (s *settings) report(change ConnectionChange, address string, cause *Error) {
 	s.log().Debug("meridian: connection", "change", string(change), "address", address, "cause", cause.orNil())

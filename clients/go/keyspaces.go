@@ -17,6 +17,9 @@ type Keyspace struct {
 
 // Keyspace returns the rows of a keyspace. It sends no request.
 func (c *Client) Keyspace(name string) Keyspace {
+	if name == "" {
+		c.warnOnce("an empty name opens the keyspace default; if you mean that, name it")
+	}
 	return Keyspace{c, validText(cmp.Or(name, "default"))}
 }
 

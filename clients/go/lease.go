@@ -5,12 +5,16 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/meridian-kv/meridian/clients/go/internal/uptime"
 	pb "github.com/meridian-kv/meridian/clients/go/meridianv1"
 	"google.golang.org/grpc"
 )
 
 // The limit of the first attempt of a renewal, beside the round trips. It is short, so that there is time for another.
 const renewalMin = time.Second
+
+// Timers stand still while the machine is suspended, so a lease reads its clock this often.
+const leaseCheckEvery = time.Second
 
 // Lease lasts while this program renews it, which the client does in the background. When it ends, the rows that were
 // written [WithLease] are removed.
@@ -20,8 +24,8 @@ type Lease struct {
 	ttl    time.Duration
 	ctx    context.Context
 	end    context.CancelCauseFunc
-	// The lease is sure to last until then.
-	until atomic.Pointer[time.Time]
+	// The lease is sure to last until then, by [uptime.Now].
+	until atomic.Int64
 }
 
 // Lease grants a lease, which lasts for ttl after each renewal: from a second to a day. The context limits only this call.
@@ -46,17 +50,22 @@ func (c call) grantLease(ttl time.Duration) (*Lease, *Error) {
 // method grants, renews or revokes the lease.
 func (l *Lease) method(request *pb.LeaseRequest, reply **pb.LeaseReply) method {
 	return func(ctx context.Context, conn *grpc.ClientConn) (err error) {
-		until := time.Now().Add(l.ttl)
+		until := uptime.Now() + l.ttl
 		if *reply, err = pb.NewKvClient(conn).Lease(ctx, request); (*reply).GetTtlMs() > 0 {
-			l.until.Store(&until)
+			l.until.Store(int64(until))
 		}
 		return err
 	}
 }
 
+func (l *Lease) left() time.Duration { return time.Duration(l.until.Load()) - uptime.Now() }
+
 // keep renews the lease after each third of its TTL, until it ends.
 func (l *Lease) keep() {
-	for sleep(l.ctx, time.Until(*l.until.Load())-l.ttl*2/3) {
+	for sleep(l.ctx, min(l.left()-l.ttl*2/3, leaseCheckEvery)) {
+		if l.left() > l.ttl*2/3 {
+			continue
+		}
 		if err := l.renew(); err != nil && l.ctx.Err() == nil {
 			l.client.settings.log().Warn("meridian: a lease is lost", "lease", l.id, "cause", err.Message)
 			l.end(err)
@@ -66,7 +75,7 @@ func (l *Lease) keep() {
 
 // renew tries again after any error, until the time of the lease is over.
 func (l *Lease) renew() *Error {
-	c := call{client: l.client, ctx: l.ctx, deadline: *l.until.Load()}
+	c := call{client: l.client, ctx: l.ctx, deadline: time.Now().Add(l.left())}
 	var reply *pb.LeaseReply
 	renewal := l.method(&pb.LeaseRequest{Id: l.id}, &reply)
 	limit := renewalMin
@@ -94,7 +103,7 @@ func (l *Lease) renew() *Error {
 func (l *Lease) ID() uint64 { return l.id }
 
 // Valid reports whether the lease is sure to last at this moment.
-func (l *Lease) Valid() bool { return l.ctx.Err() == nil && time.Now().Before(*l.until.Load()) }
+func (l *Lease) Valid() bool { return l.ctx.Err() == nil && l.left() > 0 }
 
 // Context ends when the lease has ended or could not be renewed in time. [context.Cause] says why.
 func (l *Lease) Context() context.Context { return l.ctx }

@@ -6,10 +6,15 @@ import (
 	"math/rand/v2"
 	"sync"
 	"time"
+
+	"github.com/meridian-kv/meridian/clients/go/internal/uptime"
 )
 
 // After an error, mirrors read their rows again within this time, so that not all programs do so at once.
 const reloadWithin = 2 * time.Second
+
+// A wait for a version reads the keys of the range after this time, which grows with the copy. It doubles after each comparison.
+const compareAfter, compareAfterPerRow = 100 * time.Millisecond, time.Microsecond
 
 // Mirror is a copy of some rows in memory that stays up to date. It always has the rows of one moment, with each
 // transaction whole or not at all. While the cluster does not answer, it keeps its rows. Do not change their values.
@@ -23,8 +28,10 @@ type Mirror struct {
 	rows    map[string]Row
 	version uint64
 	err     error
-	// When the copy was last known to be up to date.
-	confirmed time.Time
+	// The changes up to this version cancel each other, and a wait has returned for that reason. So none may be shown.
+	skipsUntil uint64
+	// When the copy was last known to be up to date, by [uptime.Now].
+	confirmed time.Duration
 	// Closed and replaced at each change.
 	changed chan struct{}
 }
@@ -68,6 +75,7 @@ func (m *Mirror) load(c call) (*Watch, *Error) {
 	m.change(func() {
 		m.rows = rows
 		m.version = watch.resolved
+		m.skipsUntil = 0
 		m.err = nil
 	})
 	return watch, nil
@@ -77,7 +85,7 @@ func (m *Mirror) change(apply func()) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	apply()
-	m.confirmed = time.Now()
+	m.confirmed = uptime.Now()
 	close(m.changed)
 	m.changed = make(chan struct{})
 }
@@ -110,17 +118,20 @@ func (m *Mirror) apply(watch *Watch) *Error {
 		}
 		if len(events) == 0 {
 			m.mu.Lock()
-			m.confirmed = time.Now()
+			m.confirmed = uptime.Now()
 			m.mu.Unlock()
 			continue
 		}
 		m.change(func() {
 			for _, event := range events {
+				if event.Version <= m.skipsUntil {
+					continue
+				}
 				if m.rows[event.Key] = event.Row; event.Removed {
 					delete(m.rows, event.Key)
 				}
 			}
-			m.version = watch.resolved
+			m.version = max(watch.resolved, m.skipsUntil)
 		})
 	}
 }
@@ -147,12 +158,12 @@ func (m *Mirror) Version() uint64 {
 	return m.version
 }
 
-// Age returns the time since the cluster has last confirmed the copy. It does so with each change, and at least every
+// Age returns the time since the cluster has last confirmed the copy. It does so with each change, and about every
 // 10 seconds while all partitions of the range serve.
 func (m *Mirror) Age() time.Duration {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
-	return time.Since(m.confirmed)
+	return uptime.Now() - m.confirmed
 }
 
 // Err says why the copy is not up to date: the cluster has refused, or has not answered for half a minute. The mirror
@@ -170,13 +181,21 @@ func (m *Mirror) Changed() <-chan struct{} {
 	return m.changed
 }
 
-// WaitFor waits until the copy has the write with this version, which must have changed one of its rows.
+// WaitFor waits until the copy has the write with this version. If that has changed no row of the copy, the wait ends
+// after a scan of the keys has shown so.
 func (m *Mirror) WaitFor(ctx context.Context, version uint64) error {
 	ctx, cancel := context.WithDeadline(ctx, m.keyspace.client.newCall(ctx).deadline)
 	defer cancel()
+	same := make(chan struct{})
+	if m.Version() < version {
+		go m.closeIfSameAt(ctx, version, same)
+	}
+
 	for changed := m.Changed(); m.Version() < version; changed = m.Changed() {
 		select {
 		case <-changed:
+		case <-same:
+			return nil
 		case <-m.ctx.Done():
 			return closed("mirror")
 		case <-ctx.Done():
@@ -184,6 +203,42 @@ func (m *Mirror) WaitFor(ctx context.Context, version uint64) error {
 		}
 	}
 	return nil
+}
+
+func (m *Mirror) versionAndSize() (uint64, int) {
+	m.mu.RLock()
+	defer m.mu.RUnlock()
+	return m.version, len(m.rows)
+}
+
+func (m *Mirror) closeIfSameAt(ctx context.Context, version uint64, same chan<- struct{}) {
+	_, size := m.versionAndSize()
+	for pause := compareAfter + time.Duration(size)*compareAfterPerRow; sleep(ctx, pause); pause *= 2 {
+		if m.skipTo(ctx, version) {
+			close(same)
+			return
+		}
+	}
+}
+
+// skipTo succeeds if the range had the rows of the copy at a later version: none is newer, and none is missing.
+func (m *Mirror) skipTo(ctx context.Context, version uint64) bool {
+	copiedAt, missing := m.versionAndSize()
+	isNewer := false
+	err := m.keyspace.scan(m.keyspace.client.newCall(ctx), m.keys.KeysOnly(), []ReadOption{At(version)}, func(row Row) bool {
+		missing--
+		isNewer = row.Version > copiedAt
+		return !isNewer
+	})
+
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	// After an error, the rows are being read again, possibly at an earlier version.
+	if err != nil || isNewer || missing != 0 || m.version != copiedAt || m.err != nil {
+		return false
+	}
+	m.skipsUntil = max(m.skipsUntil, version)
+	return true
 }
 
 // Close stops following the rows.

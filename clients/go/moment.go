@@ -144,6 +144,7 @@ func (t *Txn) verify(sinceRead bool) bool {
 		t.fail(err)
 	} else if !reply.GetApplied() {
 		t.shared.lostVerifies++
+		t.shared.noteChange(request, reply)
 		t.lose()
 	}
 	return t.err == nil
@@ -177,5 +178,5 @@ func (t *Txn) canCheck() bool {
 // lose ends the run with a conflict.
 func (t *Txn) lose() {
 	t.isConflict = true
-	t.fail(conflict())
+	t.fail(t.shared.conflict())
 }

@@ -15,6 +15,8 @@ type Range struct {
 	isReverse, keysOnly bool
 	limit               *uint64
 	offset              int
+	// These often come from a variable that is not set.
+	hasEmptyPrefix, hasEmptyBound bool
 }
 
 var noBounds = &pb.KeyRange{}
@@ -29,21 +31,31 @@ func From(start string) Range { return All().From(start) }
 func Between(start, end string) Range { return From(start).To(end) }
 
 // Only has one key.
-func Only(key string) Range { return From(key).Through(key) }
+func Only(key string) Range {
+	keys := From(key).Through(key)
+	keys.hasEmptyBound = false
+	return keys
+}
 
-// Prefix has the keys that begin with these bytes.
-func Prefix(prefix string) Range { return Range{bounds: noBounds, prefix: prefix} }
+// Prefix has the keys that begin with these bytes. An empty prefix has all keys, and logs a warning: use [All].
+func Prefix(prefix string) Range {
+	return Range{bounds: noBounds, prefix: prefix, hasEmptyPrefix: prefix == ""}
+}
 
 // From keeps this key and the higher ones. No bound changes its meaning with [Range.Reverse].
 func (r Range) From(key string) Range {
 	if key == "" {
+		r.hasEmptyBound = true
 		return r
 	}
 	return r.narrow(&pb.Bound{Key: []byte(key), Inclusive: true}, nil)
 }
 
 // After keeps the keys that are higher than this one.
-func (r Range) After(key string) Range { return r.narrow(&pb.Bound{Key: []byte(key)}, nil) }
+func (r Range) After(key string) Range {
+	r.hasEmptyBound = r.hasEmptyBound || key == ""
+	return r.narrow(&pb.Bound{Key: []byte(key)}, nil)
+}
 
 // To keeps the keys that are lower than this one.
 func (r Range) To(key string) Range { return r.narrow(nil, &pb.Bound{Key: []byte(key)}) }
@@ -138,7 +150,14 @@ const (
 )
 
 // check refuses the zero value, and options that the call would ignore.
-func (r Range) check(use rangeUse) *Error {
+func (r Range) check(c *Client, use rangeUse) *Error {
+	if r.hasEmptyPrefix {
+		c.warnOnce("an empty prefix matches all keys; if you mean that, use All")
+	}
+	if r.hasEmptyBound {
+		c.warnOnce("an empty lower bound leaves the range open; if you mean that, leave it out")
+	}
+
 	switch {
 	case r.bounds == nil:
 		return invalid("range", "make the range with All, Prefix, Between or From")

@@ -17,7 +17,7 @@ const (
 
 // checkScan also refuses options that an old node would ignore.
 func (c *call) checkScan(keys Range) *Error {
-	if err := keys.check(forScan); err != nil || keys.offset == 0 && keys.delimiter == "" {
+	if err := keys.check(c.client, forScan); err != nil || keys.offset == 0 && keys.delimiter == "" {
 		return err
 	}
 	return c.requireLevel(offsetLevel, "a scan with an offset or a delimiter")
@@ -106,7 +106,7 @@ func (k Keyspace) page(c call, keys Range, size int, cursor string, options []Re
 // Count returns the number of rows in a range.
 func (k Keyspace) Count(ctx context.Context, keys Range, options ...ReadOption) (uint64, error) {
 	c := k.begin(ctx, "count")
-	if err := keys.check(forKeys); err != nil {
+	if err := keys.check(k.client, forKeys); err != nil {
 		return 0, c.end(err)
 	}
 	count, err := k.count(c, keys.keyRange(), k.reading(options))
@@ -139,7 +139,7 @@ func (k Keyspace) count(c call, keys *pb.KeyRange, r *reading) (uint64, *Error) 
 // partitions. Later reads in the sessions see it. An empty [Prefix] has all keys.
 func (k Keyspace) DeleteRange(ctx context.Context, keys Range, sessions ...*Session) (uint64, error) {
 	c := k.begin(ctx, "deleteRange")
-	if err := keys.check(forKeys); err != nil {
+	if err := keys.check(k.client, forKeys); err != nil {
 		return 0, c.end(err.with(NotApplied))
 	}
 	deletion := &pb.DeleteRangeRequest{Keyspace: k.name, Range: keys.keyRange(), Session: &pb.WriteSession{}}

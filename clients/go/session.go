@@ -43,7 +43,7 @@ func ResumeSession(token string) (*Session, error) {
 	return s, nil
 }
 
-// Token returns what the session has seen, in hexadecimal. It has 50 digits for each partition.
+// Token returns what the session has seen, in hexadecimal. It grows by up to 100 digits for each partition.
 func (s *Session) Token() string { return hex.EncodeToString(s.encode()) }
 
 func (s *Session) applyToWrite(w *Write) { w.session = s }

@@ -5,6 +5,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"maps"
 	"math/rand/v2"
 	"slices"
@@ -35,6 +36,8 @@ type transaction struct {
 	retryPinAt int
 	// Whether a snapshot was of no use.
 	cannotPin bool
+	// The last row or range that has changed, for people.
+	changed string
 }
 
 // Txn is one run of a transaction. Its writes stay in this process until the end, and its reads see them. All its reads
@@ -75,8 +78,25 @@ func comparePlaces(a, b place) int {
 	return cmp.Or(cmp.Compare(a.keyspace, b.keyspace), cmp.Compare(a.key, b.key))
 }
 
-func conflict() *Error {
-	return &Error{Kind: ErrTransactionConflict, Message: "rows have changed since the transaction has read them"}
+func (at place) String() string { return fmt.Sprintf("the row %.200q of %s", at.key, at.keyspace) }
+
+func (s *transaction) conflict() *Error {
+	return &Error{Kind: ErrTransactionConflict, Message: cmp.Or(s.changed, "a row") + " has changed since the transaction has read it"}
+}
+
+// noteChange remembers the first check that has failed.
+func (s *transaction) noteChange(request *pb.TransactRequest, reply *pb.TransactReply) {
+	if rows := reply.GetChangedRows(); len(rows) > 0 && int(rows[0]) < len(request.Checks) {
+		check := request.Checks[rows[0]]
+		s.changed = place{check.Keyspace, string(check.Key)}.String()
+	} else if ranges := reply.GetChangedRanges(); len(ranges) > 0 && int(ranges[0]) < len(request.Ranges) {
+		s.changed = "a range of " + request.Ranges[ranges[0]].Keyspace
+	}
+}
+
+// mixedIncrement is the error for a row whose value only the commit computes.
+func mixedIncrement() *Error {
+	return invalid("key", "a transaction cannot put or delete a row that it increments, nor read it afterwards; use Get and Put")
 }
 
 // Transact runs a function as a transaction: all its writes are applied together, or none. The rows can lie in any
@@ -116,7 +136,7 @@ func (s *transaction) runAll(body func(*Txn) error) error {
 		pause := rand.N(time.Millisecond << min(run-1, 6))
 		// A run that the deadline interrupts could end with an unknown outcome.
 		if time.Until(s.deadline) < pause+min(runMarginMax, time.Since(began)) || !s.pause(pause) {
-			return s.final(conflict(), "").with(NotApplied)
+			return s.final(s.conflict(), "").with(NotApplied)
 		}
 	}
 }
@@ -203,7 +223,8 @@ func (t *Txn) commit(yields bool) *Error {
 		return nil
 	}
 	slices.SortFunc(t.places, comparePlaces)
-	if yields && slices.ContainsFunc(t.places, func(at place) bool { return t.rows[at].isTaken }) {
+	if taken := slices.IndexFunc(t.places, func(at place) bool { return t.rows[at].isTaken }); yields && taken >= 0 {
+		t.shared.changed = t.places[taken].String()
 		t.isConflict = true
 		return nil
 	}
@@ -219,6 +240,7 @@ func (t *Txn) commit(yields bool) *Error {
 	if slices.ContainsFunc(reply.GetChangedRows(), func(index uint32) bool { return int(index) < len(t.required) }) {
 		return &Error{Kind: ErrRequirementFailed, Outcome: NotApplied, Message: "a required row or lock has changed"}
 	}
+	t.shared.noteChange(request, reply)
 	t.isConflict = !reply.GetApplied()
 	t.shared.client.observe(t.session, reply.GetInfo().GetSessionToken())
 	t.shared.client.nodes.see(reply.GetVersion())
@@ -237,8 +259,14 @@ func (t *Txn) readable(k Keyspace) *Error {
 	return t.err
 }
 
-// Get reads a row. One that this transaction has written has the version 0. Return any error from the function: after
-// [ErrTransactionConflict], it runs again.
+func (t *Txn) refuseIncremented(at place) {
+	if w, isWritten := t.writes[at]; isWritten && w.isIncrement() {
+		t.fail(mixedIncrement())
+	}
+}
+
+// Get reads a row. One that this transaction has written has the version 0, and no expiry yet. Return any error from
+// the function: after [ErrTransactionConflict], it runs again.
 func (t *Txn) Get(k Keyspace, key string) (row Row, found bool, err error) {
 	rows, err := t.GetMany(k, key)
 	if err != nil || rows[0] == nil {
@@ -252,6 +280,9 @@ func (t *Txn) Get(k Keyspace, key string) (row Row, found bool, err error) {
 func (t *Txn) GetMany(k Keyspace, keys ...string) ([]*Row, error) {
 	if err := t.readable(k); err != nil {
 		return nil, err
+	}
+	for _, key := range keys {
+		t.refuseIncremented(place{k.name, key})
 	}
 	missing := slices.DeleteFunc(slices.Clone(keys), func(key string) bool {
 		_, isRead := t.rows[place{k.name, key}]
@@ -311,10 +342,13 @@ func (t *Txn) Scan(k Keyspace, keys Range) ([]Row, error) {
 	if err := t.readable(k); err != nil {
 		return nil, err
 	}
-	if t.fail(keys.check(forTransaction)); t.err != nil {
+	if t.fail(keys.check(k.client, forTransaction)); t.err != nil {
 		return nil, t.err
 	}
 	written := t.writtenIn(k, keys)
+	for _, at := range written {
+		t.refuseIncremented(at)
+	}
 	rows := map[string]Row{}
 	if t.read(k, func() *Error { return t.fetchRange(k, keys, len(written), rows) }); t.err != nil {
 		return nil, t.err
@@ -409,8 +443,10 @@ func (t *Txn) isLate(method string) bool {
 
 func (t *Txn) write(k Keyspace, w Write) {
 	at := place{k.name, w.key}
-	if _, isWritten := t.writes[at]; !isWritten {
+	if earlier, isWritten := t.writes[at]; !isWritten {
 		t.places = append(t.places, at)
+	} else if earlier.isIncrement() != w.isIncrement() {
+		t.fail(mixedIncrement())
 	}
 	t.writes[at] = w
 	t.shared.hasWritten = true
@@ -436,6 +472,20 @@ func (t *Txn) Delete(k Keyspace, key string) {
 	if !t.isLate("Delete") {
 		t.write(k, Delete(key))
 	}
+}
+
+// Increment adds to a counter when the transaction ends. It reads nothing, so concurrent increments cause no conflict.
+// The transaction fails with [ErrInvalidField] if it also puts or deletes the row, or reads it afterwards.
+func (t *Txn) Increment(k Keyspace, key string, delta int64) {
+	if t.isLate("Increment") {
+		return
+	}
+	earlier := t.writes[place{k.name, key}].delta
+	sum := earlier + delta
+	if (sum < earlier) != (delta < 0) {
+		t.fail(&Error{Kind: "NUMBER_OVERFLOW", Message: "the increments of a row add up to more than 64 bits"})
+	}
+	t.write(k, Increment(key, sum))
 }
 
 // RequireVersion lets the transaction end only if a row has this version, or with 0, if it is absent. Otherwise the

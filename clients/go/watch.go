@@ -74,7 +74,7 @@ func (k Keyspace) Watch(ctx context.Context, keys Range, options ...WatchOption)
 }
 
 func (k Keyspace) watch(c call, keys Range, options ...WatchOption) (*Watch, *Error) {
-	if err := keys.check(forKeys); err != nil {
+	if err := keys.check(k.client, forKeys); err != nil {
 		return nil, err
 	}
 	request := &pb.WatchRowsRequest{Keyspace: k.name, Range: keys.keyRange(), KeysOnly: keys.keysOnly, Parts: true}

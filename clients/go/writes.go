@@ -329,7 +329,8 @@ func (k Keyspace) Increment(ctx context.Context, key string, delta int64, option
 	return k.writeOne(ctx, Increment(key, delta, options...))
 }
 
-// Touch gives a row a new [TTL] or lease, and keeps its value and version. With neither, the row stays for good.
+// Touch gives a row a new [TTL] or lease, and keeps its value and version. It needs one of them: only a put makes
+// a row stay.
 func (k Keyspace) Touch(ctx context.Context, key string, options ...WriteOption) (Written, error) {
 	return k.writeOne(ctx, Write{key: key, isPut: true, isTouch: true}.with(options))
 }

@@ -28,6 +28,6 @@ cp "$CARGO_TARGET_DIR/debug/libmeridian_kv.so" python/meridian_kv/_core.abi3.so
 
 export PYTHONPATH=$PWD/python
 "$python" generate.py
-"$python" -m mypy python tests
+"$python" -m mypy python tests ../../examples/leaderboard/leaderboard.py
 "$python" -m mypy.stubtest meridian_kv._core
 "$python" -m pytest -p meridian_kv.pytest_plugin "$@"

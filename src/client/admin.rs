@@ -236,10 +236,12 @@ impl Admin {
     /// Recovers a partition whose quorum is lost for ever: it continues from one replica that is left. Waits until that
     /// replica leads. Writes that only the lost replicas had are gone.
     ///
+    /// If no replica is left, the partition begins empty, and refuses calls until it is restored from a backup.
+    ///
     /// Without `accept_data_loss`, only reports what would be done and what may be lost.
     ///
     /// # Errors
-    /// `INVALID_FIELD` if the partition may still have a quorum, or no replica is left; `NO_QUORUM` if the placement
+    /// `INVALID_FIELD` if the partition may still have a quorum, or no replica can be used; `NO_QUORUM` if the placement
     /// driver has no quorum itself; `DEADLINE_EXCEEDED` if the recovery is still going on.
     pub async fn recover_partition(
         &self,

@@ -3,14 +3,18 @@
 //! A keyspace holds either keys of bytes ([`RawKeys`]) or integers ([`IntegerKeys`]). The type of the handle says
 //! which, so that the compiler refuses a text as the key of an integer keyspace.
 
+pub(crate) mod empty;
 #[cfg(feature = "json")]
 pub(crate) mod json;
+mod tuples;
+
+pub use tuples::{FromParts, ToParts, key, parts};
 
 use super::Error;
 use bytes::Bytes;
 use meridian_base::{
     error::Reason,
-    key::{integer_key, integer_of_key},
+    key::{integer_key, integer_of_key, prefix_end},
 };
 use meridian_proto::v1;
 use std::{
@@ -121,15 +125,30 @@ impl IntoKey<IntegerKeys> for u64 {
     }
 }
 
-/// What can be a range of keys of `K`: `a..b`, `a..=b`, `a..`, `..b`, `..=b`, `..`, or a pair of [`Bound`]s.
+/// What can be a range of keys of `K`: `a..b`, `a..=b`, `a..`, `..b`, `..=b`, `..`, a [`Prefix`], or a pair of [`Bound`]s.
 pub trait IntoRange<K: KeyType> {
     /// Converts into a message of the API.
     fn into_range(self) -> v1::KeyRange;
 }
 
 fn range(lower: Option<(Bytes, bool)>, upper: Option<(Bytes, bool)>) -> v1::KeyRange {
+    if let Some((key, _)) = lower.as_ref().filter(|_| lower != upper) {
+        empty::check_lower_bound(key);
+    }
     let bound = |(key, inclusive)| v1::Bound { key, inclusive };
     v1::KeyRange { lower: lower.map(bound), upper: upper.map(bound) }
+}
+
+/// The range of the keys that begin with some bytes.
+#[derive(Clone, Copy, Debug)]
+pub struct Prefix<T>(pub T);
+
+impl<T: IntoBytes> IntoRange<RawKeys> for Prefix<T> {
+    fn into_range(self) -> v1::KeyRange {
+        let prefix = empty::checked_prefix(self.0.into_bytes());
+        let upper = prefix_end(&prefix).map(|end| (end, false));
+        range((!prefix.is_empty()).then_some((prefix, true)), upper)
+    }
 }
 
 impl<K: KeyType> IntoRange<K> for RangeFull {

@@ -2,7 +2,7 @@
 
 use super::{
     Client, Error,
-    keys::{IntoBytes, IntoKey, IntoRange, KeyType, RawKeys},
+    keys::{IntoBytes, IntoKey, IntoRange, KeyType, RawKeys, empty},
     reads::{Count, Get, GetMany, ReadChoice, Scan},
     writes::{Batch, CompareAndSet, Delete, DeleteRange, Expected, Increment, Put, SingleWrite, Write},
 };
@@ -38,6 +38,7 @@ pub struct Keyspace<K: KeyType = RawKeys> {
 
 impl<K: KeyType> Keyspace<K> {
     pub(super) fn new(client: Client, name: String) -> Self {
+        empty::check_name(&name);
         Self { client, name: Arc::new(name), kind: PhantomData }
     }
 
@@ -114,7 +115,7 @@ impl<K: KeyType> Keyspace<K> {
     /// Begins a batch of writes. See [`Batch`].
     pub fn batch(&self) -> Batch<K> {
         let request = v1::BatchRequest::default();
-        Batch { keyspace: self.clone(), request, session: None, deadline: self.client.deadline() }
+        Batch { keyspace: self.clone(), request, refusal: None, session: None, deadline: self.client.deadline() }
     }
 
     /// Deletes all rows whose keys are in a range, such as `"a".."b"` or `..`, and returns their number.
@@ -166,6 +167,6 @@ impl<K: KeyType> Keyspace<K> {
 impl Keyspace<RawKeys> {
     /// Reads the rows whose keys begin with `prefix`, in the order of their keys.
     pub fn scan_prefix(&self, prefix: impl IntoBytes) -> Scan<RawKeys> {
-        self.scan_of(v1::ScanRequest { prefix: prefix.into_bytes(), ..Default::default() })
+        self.scan_of(v1::ScanRequest { prefix: empty::checked_prefix(prefix.into_bytes()), ..Default::default() })
     }
 }

@@ -50,6 +50,8 @@
 //! | [`Snapshot`], [`Time`] | reading rows as they were at one moment |
 //! | [`Expected`] | the condition of a write |
 //! | [`Error`] | why an operation failed, and whether a write was applied |
+//! | [`keys::key`], [`keys::parts`] | keys that sort as their parts do |
+//! | [`testing::TestCluster`] | a cluster for tests |
 //! | [`Admin`] | creating keyspaces, and managing nodes and partitions |
 //!
 //! The modules [`router`], [`routing`], [`pipeline`], [`query`] and [`token`] are for tools that need more control, and
@@ -90,6 +92,7 @@ pub mod router;
 pub mod routing;
 mod session;
 mod snapshot;
+pub mod testing;
 mod time;
 pub mod token;
 mod transaction;
@@ -120,6 +123,8 @@ pub use router::{Caller, Question, Router};
 pub use routing::Routing;
 pub use session::Session;
 pub use snapshot::{PastKeyspace, Snapshot};
+#[doc(hidden)]
+pub use time::BootInstant;
 pub use time::Time;
 pub use transaction::Transaction;
 #[doc(hidden)]

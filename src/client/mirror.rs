@@ -4,23 +4,39 @@
 //! at once. After an error of the watch, such as `HISTORY_COMPACTED`, the task begins again in the same way.
 
 use super::{
-    Client, Error, Row, Time, Watch,
+    BootInstant, Client, Error, Row, Time, Watch,
     keys::{IntoKey, KeyType, RawKeys},
     router::{Caller, Router, RowWatch},
 };
-use futures_util::TryStreamExt as _;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream::BoxStream};
 use meridian_base::error::{self, Reason};
 use meridian_env as env;
 use meridian_proto::v1;
-use std::{collections::BTreeMap, fmt, future::pending, pin::pin, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    fmt,
+    future::pending,
+    pin::pin,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    time::Duration,
+};
 use tokio::{
     sync::watch,
     task::JoinHandle,
-    time::{Instant, sleep, timeout},
+    time::{sleep, timeout},
 };
 
 /// After an error, the rows are read again after up to this many milliseconds, so that not all programs do so at once.
 const RETRY_MS_MAX: u64 = 2_000;
+/// A wait for a version reads the keys of the range after this time, and [`COMPARE_AFTER_PER_ROW`] for each row of the copy. So
+/// that takes only a part of the time. The pause doubles after each comparison.
+const COMPARE_AFTER: Duration = Duration::from_millis(100);
+const COMPARE_AFTER_PER_ROW: Duration = Duration::from_micros(1);
+
+type Pages = BoxStream<'static, Result<v1::ScanReply, error::Error>>;
 
 /// A copy of some rows in memory that stays up to date. Made by [`Client::mirror`].
 ///
@@ -31,6 +47,8 @@ const RETRY_MS_MAX: u64 = 2_000;
 pub struct Mirror<K: KeyType = RawKeys> {
     state: watch::Receiver<State<K>>,
     deadline: Duration,
+    /// Scans the keys of the range at a version.
+    keys_at: Arc<dyn Fn(u64) -> Pages + Send + Sync>,
     _following: Arc<Following>,
 }
 
@@ -38,8 +56,10 @@ struct State<K: KeyType> {
     rows: BTreeMap<K::Key, Row<K>>,
     /// The rows have exactly the writes up to this version.
     version: u64,
+    /// The changes up to this version cancel each other, and a wait has returned for that reason. So none may be shown.
+    skips_until: AtomicU64,
     /// When the cluster last showed that the rows are up to date.
-    confirmed_at: Instant,
+    confirmed_at: BootInstant,
     error: Option<Error>,
 }
 
@@ -72,8 +92,13 @@ impl Client {
         let source = Source { router: self.router().clone(), request, deadline: self.deadline() };
         let (state, changes) = source.read().await?;
         let (sender, state) = watch::channel(state);
+
+        let router = source.router.clone();
+        let deadline = source.deadline;
+        let keys = v1::WatchRowsRequest { keys_only: true, ..source.request.clone() };
+        let keys_at = Arc::new(move |version| router.scan_pages(scan_at(&keys, version), deadline).boxed());
         let following = Following(env::spawn(source.follow(changes, sender)));
-        Ok(Mirror { state, deadline: self.deadline(), _following: Arc::new(following) })
+        Ok(Mirror { state, deadline, keys_at, _following: Arc::new(following) })
     }
 }
 
@@ -100,7 +125,7 @@ impl<K: KeyType> Mirror<K> {
     /// without one. So an age far above that means that the copy may be stale.
     #[must_use]
     pub fn age(&self) -> Duration {
-        self.state.borrow().confirmed_at.elapsed()
+        self.state.borrow().confirmed_at.age()
     }
 
     /// Why the copy is not up to date: the cluster has not answered for half a minute, or has refused. The mirror goes on
@@ -118,18 +143,63 @@ impl<K: KeyType> Mirror<K> {
         }
     }
 
-    /// Waits until the copy has the write with this version, which must have changed one of its rows.
+    /// Waits until the copy has the write with this version. If that has changed no row of the copy, the wait ends
+    /// after a scan of the keys has shown so.
     ///
     /// # Errors
     /// `DEADLINE_EXCEEDED` after the deadline of the client.
     pub async fn wait_for(&self, version: u64) -> Result<(), Error> {
         let mut state = self.state.clone();
-        let reached = async { state.wait_for(|state| state.version >= version).await.is_ok() };
+        let arrived = async { state.wait_for(|state| state.version >= version).await.is_ok() };
+        let reached = async {
+            tokio::select! {
+                biased;
+                has_arrived = arrived => has_arrived,
+                () = self.until_same_at(version) => true,
+            }
+        };
         if timeout(self.deadline, reached).await == Ok(true) {
             return Ok(());
         }
         let message = format!("the mirror has not got the write with version {version} in time");
         Err(error::Error::new(Reason::DeadlineExceeded, message).into())
+    }
+
+    async fn until_same_at(&self, version: u64) {
+        let mut pause = COMPARE_AFTER + COMPARE_AFTER_PER_ROW.mul_f64(self.read(BTreeMap::len) as f64);
+        loop {
+            sleep(pause).await;
+            // After an error, the watch may still bring the version.
+            if self.skip_to(version).await.unwrap_or(false) {
+                return;
+            }
+            pause = pause.saturating_mul(2);
+        }
+    }
+
+    /// Succeeds if the range had the rows of the copy at a later version: none is newer, and none is missing.
+    async fn skip_to(&self, version: u64) -> Result<bool, Error> {
+        let (copied_at, copied_rows) = {
+            let state = self.state.borrow();
+            (state.version, state.rows.len())
+        };
+
+        let mut pages = (self.keys_at)(version);
+        let mut rows = 0;
+        while let Some(page) = pages.try_next().await? {
+            if page.rows.iter().any(|row| row.version > copied_at) {
+                return Ok(false);
+            }
+            rows += page.rows.len();
+        }
+
+        // After an error, the rows are being read again, possibly at an earlier version.
+        let state = self.state.borrow();
+        let is_same = rows == copied_rows && state.version == copied_at && state.error.is_none();
+        if is_same {
+            state.skips_until.fetch_max(version, Relaxed);
+        }
+        Ok(is_same)
     }
 }
 
@@ -151,9 +221,7 @@ impl<C: Caller> Source<C> {
     async fn read<K: KeyType>(&self) -> Result<(State<K>, RowWatch<C>), Error> {
         let mut changes = self.router.watch(self.request.clone()).await?;
         let version = changes.next().await?.resolved;
-        let v1::WatchRowsRequest { keyspace, range, prefix, keys_only, .. } = self.request.clone();
-        let options = Some(v1::ReadOptions { at: Time::from_version(version).version(), ..Default::default() });
-        let scan = v1::ScanRequest { keyspace, range, prefix, keys_only, options, ..Default::default() };
+        let scan = scan_at(&self.request, version);
         let (mut pages, mut rows) = (pin!(self.router.scan_pages(scan, self.deadline)), BTreeMap::new());
         while let Some(page) = pages.try_next().await? {
             for row in page.rows {
@@ -161,7 +229,7 @@ impl<C: Caller> Source<C> {
                 rows.insert(row.key.clone(), row);
             }
         }
-        Ok((State { rows, version, confirmed_at: Instant::now(), error: None }, changes))
+        Ok((State { rows, version, skips_until: 0.into(), confirmed_at: BootInstant::now(), error: None }, changes))
     }
 
     async fn follow<K: KeyType>(self, changes: RowWatch<C>, sender: watch::Sender<State<K>>) {
@@ -184,12 +252,18 @@ impl<C: Caller> Source<C> {
     }
 }
 
+fn scan_at(watch: &v1::WatchRowsRequest, version: u64) -> v1::ScanRequest {
+    let v1::WatchRowsRequest { keyspace, range, prefix, keys_only, .. } = watch.clone();
+    let options = Some(v1::ReadOptions { at: Time::from_version(version).version(), ..Default::default() });
+    v1::ScanRequest { keyspace, range, prefix, keys_only, options, ..Default::default() }
+}
+
 async fn apply_until_error<K: KeyType>(mut changes: RowWatch<impl Caller>, sender: &watch::Sender<State<K>>) -> Error {
     loop {
         let batch = match changes.next().await {
             Ok(batch) if batch.changes.is_empty() => {
                 sender.send_if_modified(|state| {
-                    state.confirmed_at = Instant::now();
+                    state.confirmed_at = BootInstant::now();
                     false
                 });
                 continue;
@@ -203,12 +277,13 @@ async fn apply_until_error<K: KeyType>(mut changes: RowWatch<impl Caller>, sende
             Err(error) => return error,
         };
         sender.send_modify(|state| {
-            for (row, is_removed) in rows {
+            let skips_until = *state.skips_until.get_mut();
+            for (row, is_removed) in rows.into_iter().filter(|(row, _)| row.version > skips_until) {
                 let _before =
                     if is_removed { state.rows.remove(&row.key) } else { state.rows.insert(row.key.clone(), row) };
             }
-            state.version = batch.resolved;
-            state.confirmed_at = Instant::now();
+            state.version = batch.resolved.max(skips_until);
+            state.confirmed_at = BootInstant::now();
         });
     }
 }

@@ -14,7 +14,7 @@
 
 use super::{
     Consistency, Error, Keyspace, Session, Time,
-    keys::{IntoBytes, KeyType, RawKeys, Row},
+    keys::{IntoBytes, KeyType, RawKeys, Row, empty},
     query::BATCH_ITEMS_MAX,
     remote::first_get::Asked,
     router::mismatched,
@@ -241,7 +241,7 @@ impl<K: KeyType> Count<K> {
 impl Count<RawKeys> {
     /// Counts only the rows of the range whose keys begin with `prefix`.
     pub fn prefix(mut self, prefix: impl IntoBytes) -> Self {
-        self.prefix = prefix.into_bytes();
+        self.prefix = empty::checked_prefix(prefix.into_bytes());
         self
     }
 }
@@ -369,8 +369,7 @@ impl<K: KeyType> Scan<K> {
         }))
     }
 
-    /// Returns the rows one after the other. A page is requested when all rows before it have been taken. The stream
-    /// ends after an error.
+    /// Returns the rows one after the other. A long scan reads ahead. The stream ends after an error.
     pub fn rows(self) -> impl Stream<Item = Result<Row<K>, Error>> + Send + Unpin + use<K> {
         Box::pin(self.pages().map_ok(|page| stream::iter(page.rows).map(Ok)).try_flatten())
     }
@@ -391,7 +390,7 @@ impl<K: KeyType> Scan<K> {
 impl Scan<RawKeys> {
     /// Returns only the rows of the range whose keys begin with `prefix`.
     pub fn prefix(mut self, prefix: impl IntoBytes) -> Self {
-        self.request.prefix = prefix.into_bytes();
+        self.request.prefix = empty::checked_prefix(prefix.into_bytes());
         self
     }
 

@@ -1,8 +1,9 @@
-//! A moment in the history of a cluster.
+//! A moment in the history of a cluster, and one on the clocks of this machine.
 
 use meridian_base::key::{VERSION_COUNTER_BITS, Version, version_at};
 use meridian_env::{self as env, Clock as _};
 use std::time::Duration;
+use tokio::time::Instant;
 
 /// A moment at which rows can be read. Times are versions: a read at a time sees the writes with versions up to it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -38,5 +39,26 @@ impl Time {
     #[must_use]
     pub const fn unix_ms(self) -> u64 {
         self.0 >> VERSION_COUNTER_BITS
+    }
+}
+
+/// An instant whose age includes the time for which the machine was suspended.
+#[derive(Clone, Copy, Debug)]
+pub struct BootInstant {
+    /// Timers use this clock. On Linux it stands still while the machine is suspended.
+    pub(crate) instant: Instant,
+    /// See [`env::Clock::elapsed`].
+    elapsed: Duration,
+}
+
+impl BootInstant {
+    /// Reads both clocks.
+    pub fn now() -> Self {
+        Self { instant: Instant::now(), elapsed: env::clock().elapsed() }
+    }
+
+    /// The time that has passed since then.
+    pub fn age(&self) -> Duration {
+        self.instant.elapsed().max(env::clock().elapsed().saturating_sub(self.elapsed))
     }
 }

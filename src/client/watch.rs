@@ -2,7 +2,7 @@
 
 use super::{
     Client, Error, Keyspace, Row,
-    keys::{IntoBytes, IntoRange, KeyType, RawKeys},
+    keys::{IntoBytes, IntoRange, KeyType, RawKeys, empty},
     router::WatchBatch,
 };
 use bytes::Bytes;
@@ -81,7 +81,7 @@ impl<K: KeyType> Keyspace<K> {
 impl Keyspace<RawKeys> {
     /// Watches the rows whose keys begin with `prefix`: returns each change as it happens.
     pub fn watch_prefix(&self, prefix: impl IntoBytes) -> Watch<RawKeys> {
-        let request = v1::WatchRowsRequest { prefix: prefix.into_bytes(), ..Default::default() };
+        let request = v1::WatchRowsRequest { prefix: empty::checked_prefix(prefix.into_bytes()), ..Default::default() };
         Watch { keyspace: self.clone(), request }
     }
 }

@@ -53,7 +53,7 @@ impl Expected {
 pub struct Written<K: KeyType> {
     /// Whether the write was applied. False if its condition was not met.
     pub applied: bool,
-    /// The version of the row now; 0 if there is none.
+    /// The version of the write, also of a delete. If it was not applied, that of the existing row, or 0.
     pub version: u64,
     /// Whether the row existed before.
     pub existed: bool,
@@ -259,6 +259,8 @@ impl<K: KeyType> CompareAndSet<K> {
 pub struct Batch<K: KeyType> {
     pub(super) keyspace: Keyspace<K>,
     pub(super) request: v1::BatchRequest,
+    /// As [`Write::refusal`].
+    pub(super) refusal: Option<Error>,
     pub(super) session: Option<Session>,
     pub(super) deadline: Duration,
 }
@@ -353,12 +355,16 @@ impl<K: KeyType> Batch<K> {
         self.request.items.is_empty()
     }
 
-    fn item(mut self, op: batch_item::Op) -> Self {
+    pub(super) fn item(mut self, op: batch_item::Op) -> Self {
         self.request.items.push(v1::BatchItem { op: Some(op) });
         self
     }
 
     async fn run(mut self) -> Result<BatchWritten<K>, Error> {
+        if let Some(refusal) = self.refusal {
+            return Err(refusal);
+        }
+
         self.request.keyspace = self.keyspace.name();
         let reply = match self.keyspace.execute(Op::Write(self.request), self.deadline).await? {
             Answer::Batch(reply) => reply,

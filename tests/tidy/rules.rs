@@ -169,9 +169,11 @@ fn clocks(file: &File<'_>) -> Vec<String> {
 }
 
 /// A node runs no program, so nobody who can send it something can make it run one. The drill runs nodes,
-/// `meridian deploy` runs ssh, and `meridian lock` runs the command of the user who has called it.
+/// `meridian deploy` runs ssh, and `meridian lock` runs the command of the user who has called it. A test cluster runs
+/// `meridian dev`.
 fn commands(file: &File<'_>) -> Vec<String> {
-    if module(file) == "drill" || file.path.starts_with("cli/supervise/") || file.path == "cli/commands/deploy/ssh.rs" {
+    const ALLOWED: [&str; 3] = ["cli/supervise/", "cli/commands/deploy/ssh.rs", "client/testing/"];
+    if module(file) == "drill" || ALLOWED.iter().any(|allowed| file.path.starts_with(allowed)) {
         return Vec::new();
     }
     faults_at(file, |path| {

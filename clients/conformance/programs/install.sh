@@ -4,6 +4,7 @@
 #   program   takes the operations of the suite
 #   planted   the same, with a client that retries writes without their session
 #   page      the program of the client's page in docs/use
+#   leaderboard   the program of examples/leaderboard
 #   native    tests what only this language has
 #   rates     the benchmark of benches/clients, in Go, TypeScript and Java
 #

@@ -24,13 +24,15 @@ class Failure(Exception):
 
 
 class Program:
-    def __init__(self, language, *command):
+    def __init__(self, language, *command, **process):
         self.language = language
         #: Whether the client has the router of the Rust library, which gives up early if no replica can serve.
         self.has_router = language in ("rust", "python")
         #: The keyspace of requests that name none.
         self.keyspace = "default"
-        self.process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=1 << 16)
+        self.process = subprocess.Popen(
+            command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=1 << 16, **process
+        )
         self._ids, self._waiting, self._writing = itertools.count(1), {}, threading.Lock()
         self._is_killed = False
         self._is_collecting = False

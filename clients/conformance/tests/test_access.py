@@ -67,6 +67,12 @@ def test_a_ca_can_come_from_memory(encrypted, running):
     each(running, lambda one: one.fails("connect", caPem=wrong, **fields))
 
 
+def test_the_certificate_must_have_the_chosen_name(encrypted, running):
+    fields = {"addresses": encrypted.addresses, "tokenFile": add_user(encrypted, "named")}
+    each(connect(running, tlsName="localhost", **fields), lambda one: one("put", key="own", value=""))
+    each(running, lambda one: one.fails("connect", tlsName="other.meridian", timeoutMs=1000, **fields))
+
+
 def change_token(cluster, user):
     """The steps of docs/operate/security.md."""
     file = cluster.folder / user

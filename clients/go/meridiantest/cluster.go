@@ -13,6 +13,8 @@ import (
 	"cmp"
 	"context"
 	"encoding/json"
+	"fmt"
+	"io"
 	"os"
 	"os/exec"
 	"strings"
@@ -25,8 +27,8 @@ import (
 // Machines that run tests are often busy.
 const patience = time.Minute
 
-// keeper runs a command until its own input is closed. The system closes that when the tests end, however they do.
-const keeper = `"$@" </dev/null & exec >&- 2>&-; read -r _; kill $!; wait`
+// keeper passes its input to a command, and stops that when the input is closed. The system closes it when the tests end.
+const keeper = `trap 'kill $!' USR1; exec 3<&0; { cat <&3; kill -USR1 $$; } 2>&- | "$@" & exec >&- 2>&-; wait; wait`
 
 // Cluster has three nodes on free ports, and all its data in memory.
 type Cluster struct {
@@ -35,6 +37,8 @@ type Cluster struct {
 	// Client is connected to them.
 	Client *meridian.Client
 	t      testing.TB
+	input  io.WriteCloser
+	lines  *bufio.Reader
 }
 
 func program() string { return cmp.Or(os.Getenv("MERIDIAN_PROGRAM"), "meridian") }
@@ -48,6 +52,7 @@ func Start(t testing.TB, arguments ...string) *Cluster {
 		}
 	}
 	command := exec.Command("sh", append([]string{"-c", keeper, "sh", program(), "-o", "json", "dev", "--base-port=0"}, arguments...)...)
+	command.Env = append(os.Environ(), "MERIDIAN_DEV_COMMANDS=1")
 	var said strings.Builder
 	command.Stderr = &said
 	input, err := command.StdinPipe()
@@ -57,18 +62,48 @@ func Start(t testing.TB, arguments ...string) *Cluster {
 	check(command.Start())
 	stop := func() { _, _ = input.Close(), command.Wait() }
 	t.Cleanup(stop)
-	late := time.AfterFunc(patience, func() { _ = input.Close() })
-	line, err := bufio.NewReader(output).ReadBytes('\n')
-	if late.Stop(); err != nil {
+	c := &Cluster{t: t, input: input, lines: bufio.NewReader(output)}
+	line := c.nextLine()
+	if line == "" {
 		stop()
 		t.Fatalf("the cluster did not start; is `meridian` on the path, or in MERIDIAN_PROGRAM? %s", said.String())
 	}
 	var ready struct{ Endpoints []string }
-	check(json.Unmarshal(line, &ready))
+	check(json.Unmarshal([]byte(line), &ready))
 	client, err := meridian.Connect(context.Background(), ready.Endpoints, meridian.Timeout(patience))
 	check(err)
 	t.Cleanup(client.Close)
-	return &Cluster{ready.Endpoints, client, t}
+	c.Addresses = ready.Endpoints
+	c.Client = client
+	return c
+}
+
+// nextLine stops a cluster that takes too long, and returns an empty line then.
+func (c *Cluster) nextLine() string {
+	defer time.AfterFunc(patience, func() { _ = c.input.Close() }).Stop()
+	line, _ := c.lines.ReadString('\n')
+	return strings.TrimSpace(line)
+}
+
+// Kill ends a node as a crash would. The node is an index of [Cluster.Addresses].
+func (c *Cluster) Kill(node int) {
+	c.t.Helper()
+	c.ask("kill", node)
+}
+
+// Start starts a killed node. If all nodes run then, it waits until the cluster is healthy.
+func (c *Cluster) Start(node int) {
+	c.t.Helper()
+	c.ask("start", node)
+}
+
+func (c *Cluster) ask(verb string, node int) {
+	c.t.Helper()
+	// If this fails, no answer comes.
+	_, _ = fmt.Fprintln(c.input, verb, node)
+	if answer := c.nextLine(); answer != "ok" {
+		c.t.Fatalf("%s", cmp.Or(answer, "the cluster does not answer; is `meridian` older than 0.7?"))
+	}
 }
 
 // CreateKeyspace creates a keyspace. The arguments are further ones of `meridian keyspace create`.

@@ -12,7 +12,33 @@ use pyo3::{
     prelude::*,
     types::{PyByteArray, PyBytes, PyMemoryView, PyString},
 };
-use std::{ops::Bound as End, time::Duration};
+use std::{
+    ops::Bound as End,
+    sync::atomic::{AtomicBool, Ordering::Relaxed},
+    time::Duration,
+};
+
+/// Uses `logging`, because programs can turn the warnings of `warnings` into errors, and these calls must keep working.
+fn warn_once(py: Python<'_>, has_warned: &AtomicBool, message: &str) -> PyResult<()> {
+    if !has_warned.swap(true, Relaxed) {
+        py.import("logging")?.call_method1("getLogger", ("meridian_kv",))?.call_method1("warning", (message,))?;
+    }
+    Ok(())
+}
+
+/// Reads a prefix. An empty one often comes from a variable that is not set.
+pub(crate) fn to_prefix(prefix: &Bound<'_, PyAny>) -> PyResult<Bytes> {
+    static HAS_WARNED: AtomicBool = AtomicBool::new(false);
+    let bytes = to_bytes(prefix)?;
+    if bytes.is_empty() {
+        warn_once(
+            prefix.py(),
+            &HAS_WARNED,
+            "an empty prefix matches all keys; if you mean that, use a range without bounds",
+        )?;
+    }
+    Ok(bytes)
+}
 
 /// The kind of keys of a keyspace.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -55,7 +81,7 @@ impl KeyKind {
     /// The bytes of a prefix.
     pub(crate) fn prefix(self, prefix: &Bound<'_, PyAny>) -> PyResult<Bytes> {
         match self {
-            Self::Bytes => to_bytes(prefix),
+            Self::Bytes => to_prefix(prefix),
             Self::Integers => Err(PyTypeError::new_err("integer keys have no prefix; give a start and an end")),
         }
     }
@@ -71,7 +97,19 @@ impl KeyKind {
 
     pub(crate) fn range(self, range: &Range<'_>) -> PyResult<(End<Bytes>, End<Bytes>)> {
         let (start, end, includes_start, includes_end) = range;
-        Ok((self.end(start.as_ref(), *includes_start)?, self.end(end.as_ref(), *includes_end)?))
+        let lower = self.end(start.as_ref(), *includes_start)?;
+        let upper = self.end(end.as_ref(), *includes_end)?;
+
+        let is_open = matches!(&lower, End::Included(key) | End::Excluded(key) if key.is_empty()) && lower != upper;
+        if let Some(start) = start.as_ref().filter(|_| is_open) {
+            static HAS_WARNED: AtomicBool = AtomicBool::new(false);
+            warn_once(
+                start.py(),
+                &HAS_WARNED,
+                "an empty lower bound leaves the range open; if you mean that, pass None",
+            )?;
+        }
+        Ok((lower, upper))
     }
 }
 
@@ -216,6 +254,7 @@ macro_rules! write_with {
 pub(crate) use write_with;
 
 /// When a row that is written ends by itself. In Python a tuple: time to live, lease. At most one is set.
+#[derive(Clone)]
 pub(crate) enum Expiry {
     Never,
     After(Duration),

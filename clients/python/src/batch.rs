@@ -4,7 +4,7 @@
 //! item discards them, because a program that goes on with other items was told that these will not be applied.
 
 use crate::{
-    arguments::{Condition, KeyKind, Seconds, WriteOptions, to_bytes, write_with},
+    arguments::{Condition, Expiry, KeyKind, Seconds, WriteOptions, to_bytes, write_with},
     client::Call,
     errors,
     keyspace::Rows,
@@ -18,7 +18,7 @@ use std::sync::Arc;
 
 #[derive(Clone)]
 enum Item {
-    Put(Bytes, Bytes, Option<Expected>, Option<Seconds>),
+    Put(Bytes, Bytes, Option<Expected>, Expiry),
     Delete(Bytes, Option<Expected>),
     Increment(Bytes, i64, Option<Seconds>),
 }
@@ -26,9 +26,10 @@ enum Item {
 impl Item {
     fn add_to(self, batch: client::Batch<RawKeys>) -> client::Batch<RawKeys> {
         match self {
-            Self::Put(key, value, expected, Some(Seconds(ttl))) => batch.put_for(key, expected, value, ttl),
-            Self::Put(key, value, None, None) => batch.put(key, value),
-            Self::Put(key, value, Some(expected), None) => batch.put_when(key, expected, value),
+            Self::Put(key, value, expected, Expiry::After(ttl)) => batch.put_for(key, expected, value, ttl),
+            Self::Put(key, value, expected, Expiry::With(lease)) => batch.put_with_lease(key, expected, value, &lease),
+            Self::Put(key, value, None, Expiry::Never) => batch.put(key, value),
+            Self::Put(key, value, Some(expected), Expiry::Never) => batch.put_when(key, expected, value),
             Self::Delete(key, None) => batch.delete(key),
             Self::Delete(key, Some(expected)) => batch.delete_when(key, expected),
             Self::Increment(key, delta, None) => batch.increment(key, delta),
@@ -118,9 +119,9 @@ impl Batch {
         key: &Bound<'_, PyAny>,
         value: &Bound<'_, PyAny>,
         condition: Condition,
-        ttl: Option<Seconds>,
+        expiry: Expiry,
     ) -> PyResult<()> {
-        let item = Item::Put(self.kind.key(key)?, to_bytes(value)?, condition.0, ttl);
+        let item = Item::Put(self.kind.key(key)?, to_bytes(value)?, condition.0, expiry);
         self.items.lock().push(item);
         Ok(())
     }

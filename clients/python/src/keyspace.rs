@@ -15,6 +15,7 @@ use crate::{
     scan::{self, Pages, ScanOptions},
     watch::{self, Changes, WatchOptions},
 };
+use bytes::Bytes;
 use meridian::{
     client::{Client, Error, Expected, Keyspace, Reason},
     error, key,
@@ -30,6 +31,14 @@ pub(crate) struct Rows {
 }
 
 impl Rows {
+    pub(crate) fn keys(&self, keys: &Bound<'_, PyAny>) -> PyResult<Vec<Bytes>> {
+        if is_single(keys) {
+            let message = format!("expected several keys, such as a list, not {}", keys.get_type().name()?);
+            return Err(PyTypeError::new_err(message));
+        }
+        keys.try_iter()?.map(|key| self.kind.key(&key?)).collect()
+    }
+
     /// Makes the handle of the Rust library, when there is a client. Fails if the keyspace has keys of the other kind.
     pub(crate) fn opener(&self) -> impl FnOnce(&Client) -> Result<Keyspace, Error> + Clone + Send + Sync + use<> {
         let (name, kind) = (self.name.clone(), self.kind);
@@ -101,12 +110,7 @@ impl Rows {
     }
 
     fn get_many(&self, py: Python<'_>, keys: &Bound<'_, PyAny>, options: ReadOptions) -> PyResult<Py<PyAny>> {
-        if is_single(keys) {
-            let message = format!("expected several keys, such as a list, not {}", keys.get_type().name()?);
-            return Err(PyTypeError::new_err(message));
-        }
-        let keys: PyResult<Vec<_>> = keys.try_iter()?.map(|key| self.kind.key(&key?)).collect();
-        let (open, kind, keys) = (self.opener(), self.kind, keys?);
+        let (open, kind, keys) = (self.opener(), self.kind, self.keys(keys)?);
         self.core.get().run(py, Call::read(options.deadline), move |client, deadline| async move {
             let rows = read_with!(open(&client)?.get_many(keys), options).deadline(deadline.left()).await?;
             Ok(rows.into_iter().map(|row| row.map(|row| ReadRow(kind, row))).collect::<Vec<_>>())

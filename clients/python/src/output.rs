@@ -162,7 +162,7 @@ pub(crate) struct Written {
     /// Whether the write was applied. False if its condition was not met.
     #[pyo3(get)]
     applied: bool,
-    /// The version of the row now; 0 if there is none.
+    /// The version of the write, also of a delete. If it was not applied, that of the existing row, or 0.
     #[pyo3(get)]
     version: u64,
     /// Whether the row existed before.

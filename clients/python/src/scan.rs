@@ -1,7 +1,7 @@
 //! Scans, and the pages that they fetch one after the other.
 
 use crate::{
-    arguments::{KeyKind, Range, ReadOptions, read_with, to_bytes},
+    arguments::{KeyKind, Range, ReadOptions, read_with, to_bytes, to_prefix},
     client::{Call, Deadline, Handle},
     errors,
     output::ReadPage,
@@ -36,7 +36,7 @@ pub(crate) fn prepare(
 ) -> PyResult<impl FnOnce(&Keyspace) -> Scan<RawKeys> + Send + use<>> {
     let (range, prefix, reverse, limit, keys_only, page_rows, page_token, skip_unavailable, offset, delimiter) = scan;
     let range = kind.range(&range)?;
-    let prefix = prefix.map(|prefix| to_bytes(&prefix)).transpose()?;
+    let prefix = prefix.map(|prefix| to_prefix(&prefix)).transpose()?;
     let page_token = page_token.map(|token| to_bytes(&token)).transpose()?;
     let offset = u64::try_from(offset)
         .map_err(|_| errors::value_error(format!("the offset {offset} is not an integer from 0 to 2^64 - 1")))?;

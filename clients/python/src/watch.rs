@@ -4,7 +4,7 @@
 //! waits loses no change, and the token always belongs to the last change that the program has seen.
 
 use crate::{
-    arguments::{KeyKind, Range, Seconds, to_bytes},
+    arguments::{KeyKind, Range, Seconds, to_bytes, to_prefix},
     client::{Call, Core, Deadline, Link},
     errors,
     output::{Output as _, ReadRow},
@@ -36,7 +36,7 @@ pub(crate) fn prepare(
 ) -> PyResult<impl FnOnce(&Keyspace) -> Watch + Clone + Send + Sync + use<>> {
     let (range, prefix, token, previous, keys_only, ordered) = watch;
     let range = kind.range(&range)?;
-    let prefix = prefix.map(|prefix| to_bytes(&prefix)).transpose()?;
+    let prefix = prefix.map(|prefix| to_prefix(&prefix)).transpose()?;
     let token = token.map(|token| to_bytes(&token)).transpose()?;
     Ok(move |rows: &Keyspace| {
         let mut watch = match prefix {

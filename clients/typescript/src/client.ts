@@ -5,7 +5,19 @@ import type { SecurityOptions } from './connection/security.js';
 import type { Hooks } from './hooks.js';
 import { Keyspace } from './keyspace.js';
 import { Lease } from './lease.js';
-import { CALL, COUNT, type CallOptions, FLAG, FUNCTION, type Rule, TEXT, TIME, check, checkValue } from './options.js';
+import {
+  CALL,
+  COUNT,
+  type CallOptions,
+  FLAG,
+  FUNCTION,
+  type Rule,
+  TEXT,
+  TIME,
+  check,
+  checkValue,
+  warnOfEmpty,
+} from './options.js';
 import { Transaction } from './transaction/transaction.js';
 import { WRITE, type WriteOptions } from './writes.js';
 
@@ -89,9 +101,10 @@ export class Client implements Disposable {
     return this.#calls.home.address;
   }
 
-  /** Returns the rows of a keyspace. It sends no request. */
-  keyspace(name = 'default'): Keyspace {
+  /** Returns the rows of a keyspace. Without a name, that is `default`. It sends no request. */
+  keyspace(name = ''): Keyspace {
     checkValue('name', name, TEXT);
+    if (!name && arguments.length > 0) warnOfEmpty('an empty name, or undefined, opens the keyspace default');
     return new Keyspace(this.#calls, name || 'default');
   }
 

@@ -76,6 +76,11 @@ export const withOutcome = (failure: Failure, outcome: Outcome | undefined): Fai
 export const errorOf = (kind: string, message: string, more?: Partial<Failure>): MeridianError =>
   new MeridianError(new Failure(kind, message, more));
 
+export const conflict = (changed = 'a row'): MeridianError =>
+  errorOf('TRANSACTION_CONFLICT', `${changed} has changed since the transaction has read it`, {
+    outcome: 'not applied',
+  });
+
 export const cancelled = (signal?: AbortSignal): Failure =>
   new Failure('CANCELLED', signal?.aborted ? 'the call was aborted' : 'the client is closed', {
     cause: signal?.reason,

@@ -1,3 +1,4 @@
+import { MeridianError, conflict } from './errors.js';
 import { log } from './log.js';
 
 /** A call that begins. */
@@ -84,7 +85,8 @@ export async function observeCall<T>(hooks: Hooks, call: CallStart, run: (trace:
   try {
     return await run(trace);
   } catch (thrown) {
-    error = thrown;
+    // Only the caller learns the key of a conflict.
+    error = thrown instanceof MeridianError && thrown.kind === 'TRANSACTION_CONFLICT' ? conflict() : thrown;
     throw thrown;
   } finally {
     guarded(() => observer.onEnd?.({ error, attempts: trace.attempts, address: trace.address }));

@@ -115,7 +115,7 @@ export class Keyspace {
     return this.#write('increment', itemOf({ ...options, increment: key, by }), options);
   }
 
-  /** Gives a row a new TTL or lease, and keeps its value and version. With neither, the row stays for good. */
+  /** Gives a row a new TTL or lease, and keeps its value and version. It needs one of them: only a put makes a row stay. */
   async touch(key: Key, options: WriteOptions & Expiry = {}): Promise<Written> {
     check(options, { ...WRITE, ...EXPIRY });
     const item = itemOf({ ...options, put: key, value: '' });
@@ -191,7 +191,7 @@ export class Keyspace {
    * Returns the next rows of a range: exactly `size`, unless the range ends. The cursor is {@link Page.next} of the page
    * before. Programs in other languages can continue it.
    */
-  async page(options: ListOptions & ReadOptions & { size: number; cursor?: string }): Promise<Page> {
+  async page(options: ListOptions & ReadOptions & { size: number; cursor?: string | undefined }): Promise<Page> {
     check(options, { ...LIST, ...READ, size: COUNT, cursor: HEX });
     checkValue('size', options.size, COUNT);
     const reading = new Reading(this.#calls, this.name, options);

@@ -1,5 +1,6 @@
 import type { Calls, Plan } from './calls.js';
 import { LEASE } from './connection/methods.js';
+import { uptimeMs } from './connection/uptime.js';
 import { Failure, type MeridianError, errorOf } from './errors.js';
 import type { LeaseReply, LeaseRequest } from './generated/meridian/v1/kv.js';
 import { log } from './log.js';
@@ -9,6 +10,8 @@ import { controllerOf, sleep } from './signals.js';
 
 /** The first attempt of a renewal gets this time and three round trips, so that a second one can still be in time. */
 const RENEWAL_MS = 1000;
+/** Timers stand still while the machine is suspended, so a lease reads its clock this often. */
+const CHECK_EVERY_MS = 1000;
 
 /**
  * Lasts while this program renews it, which the client does in the background. When it ends, the rows that were written
@@ -78,7 +81,7 @@ export class Lease implements AsyncDisposable {
   }
 
   #left(): number {
-    return this.#until - performance.now();
+    return this.#until - uptimeMs();
   }
 
   #lose(why: string): void {
@@ -91,7 +94,7 @@ export class Lease implements AsyncDisposable {
   #call(request: Partial<LeaseRequest>, plan: Plan, firstMs = Infinity): Promise<LeaseReply> {
     let factor = 1;
     return this.#calls.retry(plan, async (link, limitMs) => {
-      const until = performance.now() + this.#ttlMs;
+      const until = uptimeMs() + this.#ttlMs;
       const attemptMs = Math.min(limitMs, factor * (firstMs + 3 * link.health.roundTripMs));
       const reply = await link.unary(LEASE, request, attemptMs, plan);
       if (!(reply instanceof Failure) && reply.ttlMs > 0) this.#until = until;
@@ -101,7 +104,10 @@ export class Lease implements AsyncDisposable {
   }
 
   async #keepAlive(): Promise<void> {
-    while (await sleep(this.#left() - (this.#ttlMs * 2) / 3, this.signal)) await this.#renew();
+    const dueInMs = (): number => this.#left() - (this.#ttlMs * 2) / 3;
+    while (await sleep(Math.min(dueInMs(), CHECK_EVERY_MS), this.signal)) {
+      if (dueInMs() <= 0) await this.#renew();
+    }
   }
 
   /** Tries until the time of the lease is over. Even a refusal can pass: the token may be replaced in a moment. */

@@ -60,6 +60,16 @@ function warnOfUndefined(name: string): void {
   process.emitWarning(message, { type: 'MeridianWarning', code: 'MERIDIAN_UNDEFINED_OPTION' });
 }
 
+const warnedOfEmpty = new Set<string>();
+
+/** Warns once of an argument that often comes from a variable that is not set. */
+export function warnOfEmpty(meaning: string): void {
+  if (warnedOfEmpty.has(meaning)) return;
+  warnedOfEmpty.add(meaning);
+  const message = `${meaning}. If you mean that, leave it out.`;
+  process.emitWarning(message, { type: 'MeridianWarning', code: 'MERIDIAN_EMPTY_ARGUMENT' });
+}
+
 export function checkValue(name: string, value: unknown, [what, holds]: Rule): void {
   if (!holds(value)) throw new TypeError(`${name} must be ${what}`);
 }

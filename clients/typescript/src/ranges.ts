@@ -1,6 +1,18 @@
 import { Order, ScanRequest } from './generated/meridian/v1/kv.js';
 import type { Bound, KeyRange } from './generated/meridian/v1/types.js';
-import { BYTES, type Bytes, COUNT, FLAG, KEY, type Key, OFFSET, type Rules, bytesOf, keyOf } from './options.js';
+import {
+  BYTES,
+  type Bytes,
+  COUNT,
+  FLAG,
+  KEY,
+  type Key,
+  OFFSET,
+  type Rules,
+  bytesOf,
+  keyOf,
+  warnOfEmpty,
+} from './options.js';
 import type { Row } from './reads.js';
 
 /**
@@ -81,10 +93,15 @@ function intersect(prefix: Buffer, bounds: KeyRange): KeyRange {
   return isInverted(range) ? { lower: start, upper: { key: prefix, inclusive: false } } : range;
 }
 
+const isEmpty = (key: Key | undefined): boolean => typeof key !== 'bigint' && key?.length === 0;
+
 export function rangeOf({ prefix, key, from, after, to, through }: Range): KeyRange {
   if (key !== undefined && (prefix ?? from ?? after ?? to ?? through) !== undefined) {
     throw new TypeError('set either key, or a prefix and bounds');
   }
+  if (isEmpty(prefix)) warnOfEmpty('an empty prefix matches all keys');
+  if (isEmpty(from) || isEmpty(after)) warnOfEmpty('an empty lower bound leaves the range open');
+
   const first = boundOf(key ?? from, true);
   const bounds = {
     lower: tighter(first?.key.length ? first : undefined, boundOf(after, false), 1),

@@ -25,7 +25,7 @@ export class Session {
     this.join(Buffer.from(token, 'hex'));
   }
 
-  /** What the session has seen, in hexadecimal. It has 50 digits for each partition. */
+  /** What the session has seen, in hexadecimal. It grows by up to 100 digits for each partition. */
   get token(): string {
     return this.encode().toString('hex');
   }

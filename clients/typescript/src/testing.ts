@@ -15,8 +15,8 @@ import { within } from './signals.js';
 
 /** Machines that run tests are often busy. */
 const PATIENCE_MS = 60_000;
-/** Runs a command until its own input is closed. The system closes that when the tests end, however they do. */
-const KEEPER = '"$@" </dev/null & exec >&- 2>&-; read -r _; kill $!; wait';
+/** Passes its input to a command, and stops that when the input is closed. The system closes it when the tests end. */
+const KEEPER = `trap 'kill $!' USR1; exec 3<&0; { cat <&3; kill -USR1 $$; } 2>&- | "$@" & exec >&- 2>&-; wait; wait`;
 
 /** Three nodes on free ports, with all their data in memory. */
 export interface Cluster extends AsyncDisposable {
@@ -25,6 +25,10 @@ export interface Cluster extends AsyncDisposable {
   readonly client: Client;
   /** Creates a keyspace. The arguments are further ones of `meridian keyspace create`. */
   createKeyspace(name: string, ...args: string[]): Promise<Keyspace>;
+  /** Ends a node as a crash would. `node` is an index of `addresses`. */
+  kill(node: number): Promise<void>;
+  /** Starts a killed node. If all nodes run then, waits until the cluster is healthy. */
+  start(node: number): Promise<void>;
   /** Closes the client, and waits until the nodes have ended. */
   stop(): Promise<void>;
 }
@@ -49,7 +53,8 @@ function programBesideBundle(): string {
 /** Starts a cluster. The arguments are further ones of `meridian dev`. */
 export async function startCluster(...args: string[]): Promise<Cluster> {
   const program = process.env['MERIDIAN_PROGRAM'] || installedProgram();
-  const keeper = spawn('sh', ['-c', KEEPER, 'sh', program, '-o', 'json', 'dev', '--base-port=0', ...args]);
+  const env = { ...process.env, MERIDIAN_DEV_COMMANDS: '1' };
+  const keeper = spawn('sh', ['-c', KEEPER, 'sh', program, '-o', 'json', 'dev', '--base-port=0', ...args], { env });
   const closed = once(keeper, 'close');
   let [said, client]: [string, Client?] = [''];
   keeper.stderr.on('data', (text: Buffer) => (said = (said + text.toString()).slice(-4096)));
@@ -58,11 +63,20 @@ export async function startCluster(...args: string[]): Promise<Cluster> {
     keeper.stdin.end();
     await closed;
   };
-  const lines = createInterface(keeper.stdout);
-  const line = await within(
-    new Promise<string | void>((done) => lines.on('line', done).on('close', done)),
-    PATIENCE_MS,
-  );
+
+  const lines = createInterface(keeper.stdout)[Symbol.asyncIterator]();
+  const nextLine = async () => (await within(lines.next(), PATIENCE_MS))?.value as string | undefined;
+  // After a failed write, no answer comes.
+  keeper.stdin.on('error', () => {});
+  const ask = async (verb: string, node: number): Promise<void> => {
+    keeper.stdin.write(`${verb} ${node}\n`);
+    const answer = await nextLine();
+    if (answer !== 'ok') throw new Error(answer ?? 'the cluster does not answer; is `meridian` older than 0.7?');
+  };
+  const kill = (node: number) => ask('kill', node);
+  const start = (node: number) => ask('start', node);
+
+  const line = await nextLine();
   try {
     if (!line) throw new Error('is `meridian` on the path, in MERIDIAN_PROGRAM, or in the package meridian-kv-server?');
     const { endpoints } = JSON.parse(line) as { endpoints: string[] };
@@ -72,7 +86,7 @@ export async function startCluster(...args: string[]): Promise<Cluster> {
       await promisify(execFile)(program, [...fixed, ...more]);
       return connected.keyspace(name);
     };
-    return { addresses: endpoints, client, createKeyspace, stop, [Symbol.asyncDispose]: stop };
+    return { addresses: endpoints, client, createKeyspace, kill, start, stop, [Symbol.asyncDispose]: stop };
   } catch (cause) {
     await stop();
     throw new Error(`the cluster did not start: ${(cause as Error).message} ${said}`, { cause });

@@ -2,15 +2,15 @@
 
 use super::lock_row::LeaseOfRows;
 use crate::{
-    Client, Error, Increment, Put,
-    keys::{KeyType, Row},
+    Batch, BootInstant, Client, Error, Expected, Increment, Put,
+    keys::{IntoBytes, IntoKey, KeyType, Row},
     reads::Get,
     remote::unary::Unary,
     writes::millis,
 };
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use meridian_base::error::{self, Reason};
-use meridian_env::{self as env, Clock as _};
+use meridian_env as env;
 use meridian_proto::v1;
 use std::{
     sync::{Arc, atomic::Ordering::Relaxed},
@@ -45,8 +45,9 @@ pub struct Expiry {
 }
 
 impl Expiry {
-    fn of_pb(row: &v1::Row) -> Self {
-        Self { at_unix_ms: Some(row.expires).filter(|at| *at > 0), lease: row.lease }
+    pub(crate) fn with_row<K: KeyType>(row: v1::Row) -> Result<(Row<K>, Self), Error> {
+        let expiry = Self { at_unix_ms: Some(row.expires).filter(|at| *at > 0), lease: row.lease };
+        Ok((Row::of_pb(row)?, expiry))
     }
 }
 
@@ -56,9 +57,7 @@ impl<K: KeyType> Get<K> {
     /// # Errors
     /// As of the operation itself.
     pub async fn with_expiry(mut self) -> Result<Option<(Row<K>, Expiry)>, Error> {
-        let Some(row) = self.ask().await?.0 else { return Ok(None) };
-        let expiry = Expiry::of_pb(&row);
-        Ok(Some((Row::of_pb(row)?, expiry)))
+        self.ask().await?.0.map(Expiry::with_row).transpose()
     }
 }
 
@@ -86,6 +85,29 @@ impl<K: KeyType> Put<K> {
         self.write.lease = lease.id();
         self.refusal = self.keyspace.client().check_same_cluster("lease", lease.client()).err();
         self
+    }
+}
+
+impl<K: KeyType> Batch<K> {
+    /// As [`Self::put_for`], for a row that is removed when the lease ends.
+    pub fn put_with_lease(
+        mut self,
+        key: impl IntoKey<K>,
+        expected: Option<Expected>,
+        value: impl IntoBytes,
+        lease: &Lease,
+    ) -> Self {
+        if let Err(refusal) = self.keyspace.client().check_same_cluster("lease", lease.client()) {
+            self.refusal = Some(refusal);
+        }
+        self.item(v1::batch_item::Op::Put(v1::PutRequest {
+            key: key.into_key(),
+            value: value.into_bytes(),
+            condition: expected.and_then(Expected::into_pb),
+            ttl_ms: millis(lease.ttl()),
+            lease: lease.id(),
+            ..Default::default()
+        }))
     }
 }
 
@@ -137,29 +159,9 @@ struct Renewed {
 #[derive(Clone, Copy, Debug)]
 struct State {
     /// The last renewal that has succeeded was requested then. The lease lasts at least for its duration from there.
-    renewed: Moment,
+    renewed: BootInstant,
     /// A node has said that the lease has ended.
     ended: bool,
-}
-
-/// A moment on two clocks.
-#[derive(Clone, Copy, Debug)]
-struct Moment {
-    /// Timers use this clock. On Linux it stands still while the machine is suspended.
-    instant: Instant,
-    /// See [`env::Clock::elapsed`].
-    elapsed: Duration,
-}
-
-impl Moment {
-    fn now() -> Self {
-        Self { instant: Instant::now(), elapsed: env::clock().elapsed() }
-    }
-
-    /// The time that has passed since then, also while the machine was suspended.
-    fn age(&self) -> Duration {
-        self.instant.elapsed().max(env::clock().elapsed().saturating_sub(self.elapsed))
-    }
 }
 
 impl Client {
@@ -172,7 +174,7 @@ impl Client {
     /// `INVALID_FIELD` if the time is shorter than a second or longer than a day. `VERSION_MISMATCH` if the cluster was
     /// not upgraded yet.
     pub async fn lease(&self, ttl: Duration) -> Result<Lease, Error> {
-        let mut asked = Moment::now();
+        let mut asked = BootInstant::now();
         let send_by = asked.instant + self.deadline().max(self.shortest_limit());
         let deadline = if self.has_granted().load(Relaxed) { send_by } else { send_by.max(asked.instant + GRANT_MIN) };
         let request = v1::LeaseRequest { ttl_ms: millis(ttl), ..Default::default() };
@@ -181,7 +183,7 @@ impl Client {
         self.has_granted().store(true, Relaxed);
         let ttl = Duration::from_millis(ttl_ms);
         if asked.age() > ttl / RENEWALS {
-            asked = Moment::now();
+            asked = BootInstant::now();
             let renewed = self.lease_call(v1::LeaseRequest { id, ..Default::default() }, deadline).await?;
             if renewed.ttl_ms == 0 {
                 let message = "the lease has ended before it could be renewed: choose a longer duration";
@@ -209,7 +211,7 @@ async fn renew(client: Client, id: u64, ttl: Duration, state: watch::Sender<Stat
     loop {
         tokio::select! {
             () = sleep_until(next) => {
-                let asked = Moment::now();
+                let asked = BootInstant::now();
                 let renewed = client.lease_call(
                     v1::LeaseRequest { id, ..Default::default() },
                     asked.instant + RENEWAL_MAX.min(ttl),
@@ -275,7 +277,7 @@ impl Lease {
         }
     }
 
-    pub(super) fn client(&self) -> &Client {
+    pub(crate) fn client(&self) -> &Client {
         &self.0.client
     }
 

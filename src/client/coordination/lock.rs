@@ -5,7 +5,7 @@ use super::{
     queue::{Turn, Waiter},
 };
 use crate::{
-    Client, Error, Expected, Keyspace, Lease, Running, Transaction,
+    Client, Error, Keyspace, Lease, Running,
     keys::{IntoBytes, IntoKey, KeyType, RawKeys},
 };
 use bytes::Bytes;
@@ -47,12 +47,12 @@ pub struct Lock<K: KeyType = RawKeys> {
 /// overwrites its row.
 ///
 /// A program that stood still may hold the lock no more without knowing it. To be sure, make your changes in a
-/// transaction that [requires the lock](Transaction::require_lock).
+/// transaction that [requires the lock](crate::Transaction::require_lock).
 #[derive(Debug)]
 #[must_use = "dropping it releases the lock"]
 pub struct Guard<K: KeyType = RawKeys> {
-    keyspace: Keyspace<K>,
-    key: Bytes,
+    pub(crate) keyspace: Keyspace<K>,
+    pub(crate) key: Bytes,
     row: OwnRow,
     lease: Lease,
     /// What has happened to the row, if it is not that of this holder any more.
@@ -438,34 +438,6 @@ impl<K: KeyType> Guard<K> {
         drop(self.looking);
         let was_there = self.row.delete(Instant::now() + self.keyspace.client().deadline()).await?;
         Ok(was_held && was_there)
-    }
-}
-
-impl Transaction {
-    /// Lets the transaction end only if the lock is still held. Otherwise nothing is written, and the error is
-    /// `REQUIREMENT_FAILED`. So a program that has lost the lock without knowing it changes nothing.
-    ///
-    /// ```no_run
-    /// # async fn example(client: meridian::client::Client) -> Result<(), meridian::client::Error> {
-    /// let lease = client.lease(std::time::Duration::from_secs(10)).await?;
-    /// let guard = client.lock("report/lock", &lease).await?;
-    /// let rows = client.keyspace("default");
-    /// client
-    ///     .transaction(async |t| {
-    ///         t.require_lock(&guard);
-    ///         t.put(&rows, "report/result", "42");
-    ///         Ok(())
-    ///     })
-    ///     .await?;
-    /// # Ok(())
-    /// # }
-    /// ```
-    pub fn require_lock<K: KeyType>(&self, guard: &Guard<K>) {
-        if self.check_cluster("lock", &guard.keyspace).is_ok() {
-            // Any key can be given as bytes.
-            let keyspace: Keyspace = guard.keyspace.client().keyspace(guard.keyspace.name());
-            self.require(&keyspace, &guard.key, Expected::Version(guard.version()));
-        }
     }
 }
 

@@ -7,17 +7,21 @@
 //! The code never sees rows that did not exist at the same time: [`Run`] proves each read before the code gets it.
 
 mod hot_rows;
+mod pending;
 mod pinning;
 #[doc(hidden)]
 pub mod reads;
 mod run;
 
 use super::{
-    Client, Error, Expected, Keyspace, Session,
+    Client, Error, Expected, Expiry, Guard, Keyspace, Lease, Session,
     keys::{IntoBytes, IntoKey, IntoRange, KeyType, Row},
+    query::{BATCH_ITEMS_MAX, span_of_range},
     router::outcome_unknown,
+    writes::millis,
 };
 use bytes::Bytes;
+use futures_util::future::try_join_all;
 use hot_rows::Place;
 use meridian_base::{
     error::{ErrorKind, Outcome, Reason},
@@ -26,11 +30,12 @@ use meridian_base::{
 use meridian_env as env;
 use meridian_proto::{
     op::Op,
-    v1::{self, batch_item},
+    v1::{self, Order},
 };
+use pending::PendingWrite;
 use pinning::Pinning;
 use run::{Run, changed_rows, name_of_change, name_of_row, not_applied};
-use std::{fmt, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, fmt, sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep, timeout_at};
 
 /// After this many runs, the client pauses before the next one.
@@ -212,22 +217,72 @@ impl Transaction {
     /// As [`Keyspace::get`], with the outcome `NotApplied`. If a row that was read before has changed meanwhile, the error
     /// is `TRANSACTION_CONFLICT`. Return it: the transaction then runs again.
     pub async fn get<K: KeyType>(&self, keyspace: &Keyspace<K>, key: impl IntoKey<K>) -> Result<Option<Row<K>>, Error> {
-        self.check_cluster("keyspace", keyspace)?;
-        let place = (keyspace.name(), key.into_key());
-        self.get_at(place).await.map_err(|error| self.run.with_outcome(error))
+        Ok(self.get_with_expiry(keyspace, key).await?.map(|(row, _)| row))
     }
 
-    async fn get_at<K: KeyType>(&self, place: Place) -> Result<Option<Row<K>>, Error> {
-        if let Some(written) = self.run.state.lock().writes.get(&place) {
-            return written.clone().map(|(value, _)| written_row(place.1.clone(), value)).transpose();
+    /// As [`Self::get`], and also returns when the row expires. A row that this transaction has written has no expiry yet.
+    ///
+    /// # Errors
+    /// As [`Self::get`].
+    pub async fn get_with_expiry<K: KeyType>(
+        &self,
+        keyspace: &Keyspace<K>,
+        key: impl IntoKey<K>,
+    ) -> Result<Option<(Row<K>, Expiry)>, Error> {
+        self.check_cluster("keyspace", keyspace)?;
+        let place = (keyspace.name(), key.into_key());
+        let found = self.get_at(place).await.and_then(|row| row.map(Expiry::with_row).transpose());
+        found.map_err(|error| self.run.with_outcome(error))
+    }
+
+    /// Reads many rows concurrently. The answer has one item for each key, in the order of the keys.
+    ///
+    /// # Errors
+    /// As [`Self::get`].
+    pub async fn get_many<K: KeyType, Q: IntoKey<K>>(
+        &self,
+        keyspace: &Keyspace<K>,
+        keys: impl IntoIterator<Item = Q>,
+    ) -> Result<Vec<Option<Row<K>>>, Error> {
+        self.check_cluster("keyspace", keyspace)?;
+        let places: Vec<Place> = keys.into_iter().map(|key| (keyspace.name(), key.into_key())).collect();
+        self.get_all(&places).await.map_err(|error| self.run.with_outcome(error))
+    }
+
+    async fn get_all<K: KeyType>(&self, places: &[Place]) -> Result<Vec<Option<Row<K>>>, Error> {
+        // All rows arrive before the first one is proved, so one verify covers them.
+        for some in places.chunks(BATCH_ITEMS_MAX) {
+            let reads: Vec<_> = self.unknown_of(some).into_iter().map(|place| self.run.read_row(place, 0)).collect();
+            try_join_all(reads).await?;
         }
+
+        let mut rows = Vec::with_capacity(places.len());
+        for place in places {
+            rows.push(self.get_at(place.clone()).await?.map(Row::of_pb).transpose()?);
+        }
+        Ok(rows)
+    }
+
+    /// The rows that the run has neither read nor written.
+    fn unknown_of(&self, places: &[Place]) -> BTreeSet<Place> {
+        let state = self.run.state.lock();
+        let is_known = |place: &Place| state.rows.contains_key(place) || state.writes.contains_key(place);
+        places.iter().filter(|place| !is_known(place)).cloned().collect()
+    }
+
+    async fn get_at(&self, place: Place) -> Result<Option<v1::Row>, Error> {
+        let written = self.run.state.lock().writes.get(&place).map(|write| write.row(&place.1));
+        if let Some(written) = written {
+            return self.or_refuse(written);
+        }
+
         let known = self.run.state.lock().rows.get(&place).cloned();
         let read = match known {
             Some(read) => read,
             None => self.run.read_row(place, 0).await?,
         };
         self.run.prove(read.checks).await?;
-        read.row.map(Row::of_pb).transpose()
+        Ok(read.row)
     }
 
     /// Reads hot rows before the code runs, each when it is the turn of this run.
@@ -261,7 +316,7 @@ impl Transaction {
         keyspace: &Keyspace<K>,
         range: impl IntoRange<K>,
     ) -> Result<Vec<Row<K>>, Error> {
-        self.scan_range(keyspace, range.into_range(), None).await.map_err(|error| self.run.with_outcome(error))
+        self.scan_first(keyspace, range, usize::MAX).await
     }
 
     /// As [`Self::scan`], with the first `limit` rows of the range. The transaction depends only on the range up to the
@@ -275,48 +330,74 @@ impl Transaction {
         range: impl IntoRange<K>,
         limit: usize,
     ) -> Result<Vec<Row<K>>, Error> {
-        self.scan_range(keyspace, range.into_range(), Some(limit)).await.map_err(|error| self.run.with_outcome(error))
+        let rows = self.scan_range(keyspace, range.into_range(), limit, Order::Ascending).await;
+        rows.map_err(|error| self.run.with_outcome(error))
+    }
+
+    /// As [`Self::scan_first`], in reverse: returns the last `limit` rows of the range, the highest key first.
+    ///
+    /// # Errors
+    /// As [`Self::get`].
+    pub async fn scan_last<K: KeyType>(
+        &self,
+        keyspace: &Keyspace<K>,
+        range: impl IntoRange<K>,
+        limit: usize,
+    ) -> Result<Vec<Row<K>>, Error> {
+        let rows = self.scan_range(keyspace, range.into_range(), limit, Order::Descending).await;
+        rows.map_err(|error| self.run.with_outcome(error))
     }
 
     async fn scan_range<K: KeyType>(
         &self,
         keyspace: &Keyspace<K>,
         range: v1::KeyRange,
-        limit: Option<usize>,
+        limit: usize,
+        order: Order,
     ) -> Result<Vec<Row<K>>, Error> {
         self.check_cluster("keyspace", keyspace)?;
         let name = keyspace.name();
-        let written = self.writes_in(&name, &crate::query::span_of_range(&range));
-        // Deleted rows do not count, so as many more are needed.
-        let deleted = written.iter().filter(|(_, value)| value.is_none()).count();
-        let wanted = limit.map(|limit| (limit + deleted) as u64);
-        if wanted == Some(0) {
+        let written = self.or_refuse(self.writes_in(&name, &span_of_range(&range)))?;
+        if limit == 0 {
             return Ok(Vec::new());
         }
-        let scan = v1::ScanRequest { keyspace: name, range: Some(range), limit: wanted, ..Default::default() };
+
+        // Each deletion can hide one row. So `limit` stored rows remain before any key that the scan has not reached.
+        let deleted = written.iter().filter(|(_, row)| row.is_none()).count();
+        let wanted = limit.saturating_add(deleted);
+        let wanted = (wanted < usize::MAX).then_some(wanted as u64);
+        let scan = v1::ScanRequest {
+            keyspace: name,
+            range: Some(range),
+            limit: wanted,
+            order: order.into(),
+            ..Default::default()
+        };
         let mut rows = self.run.read_range(scan).await?;
-        // A row behind the last one that was read may have others before it.
-        let last = rows.last_key_value().map(|(key, _)| key.clone()).filter(|_| wanted == Some(rows.len() as u64));
-        for (key, value) in written.into_iter().filter(|(key, _)| last.as_ref().is_none_or(|last| key <= last)) {
-            match value {
-                Some(value) => drop(rows.insert(key.clone(), v1::Row { key, value, ..Default::default() })),
+
+        for (key, row) in written {
+            match row {
+                Some(row) => drop(rows.insert(key, row)),
                 None => drop(rows.remove(&key)),
             }
         }
-        rows.into_values().take(limit.unwrap_or(usize::MAX)).map(Row::of_pb).collect()
+        match order {
+            Order::Descending => rows.into_values().rev().take(limit).map(Row::of_pb).collect(),
+            _ => rows.into_values().take(limit).map(Row::of_pb).collect(),
+        }
     }
 
-    /// The new values of the rows in a range; `None` for rows that are deleted.
-    fn writes_in(&self, name: &str, span: &Span) -> Vec<(Bytes, Option<Bytes>)> {
+    /// The written rows of a range; `None` for rows that are deleted.
+    fn writes_in(&self, name: &str, span: &Span) -> Result<Vec<(Bytes, Option<v1::Row>)>, Error> {
         let state = self.run.state.lock();
         let from_start = state.writes.range((name.to_owned(), span.start.clone())..);
         let in_span = from_start.take_while(|((keyspace, key), _)| keyspace == name && span.contains(key));
-        in_span.map(|((_, key), value)| (key.clone(), value.clone().map(|(value, _)| value))).collect()
+        in_span.map(|((_, key), write)| Ok((key.clone(), write.row(key)?))).collect()
     }
 
     /// Sets the value of a row when the transaction ends, and creates the row if there is none.
     pub fn put<K: KeyType>(&self, keyspace: &Keyspace<K>, key: impl IntoKey<K>, value: impl IntoBytes) {
-        self.write(keyspace, key.into_key(), Some((value.into_bytes(), 0)));
+        self.write(keyspace, key.into_key(), PendingWrite::Put { value: value.into_bytes(), ttl_ms: 0, lease: 0 });
     }
 
     /// As [`Self::put`], for a row that is removed after `ttl`.
@@ -327,28 +408,82 @@ impl Transaction {
         value: impl IntoBytes,
         ttl: Duration,
     ) {
-        self.write(keyspace, key.into_key(), Some((value.into_bytes(), super::writes::millis(ttl))));
+        self.write(
+            keyspace,
+            key.into_key(),
+            PendingWrite::Put { value: value.into_bytes(), ttl_ms: millis(ttl), lease: 0 },
+        );
+    }
+
+    /// As [`Self::put`], for a row that is removed when the lease ends.
+    pub fn put_with_lease<K: KeyType>(
+        &self,
+        keyspace: &Keyspace<K>,
+        key: impl IntoKey<K>,
+        value: impl IntoBytes,
+        lease: &Lease,
+    ) {
+        if self.or_refuse(self.run.client.check_same_cluster("lease", lease.client())).is_ok() {
+            let put = PendingWrite::Put { value: value.into_bytes(), ttl_ms: millis(lease.ttl()), lease: lease.id() };
+            self.write(keyspace, key.into_key(), put);
+        }
+    }
+
+    /// Adds to a counter when the transaction ends. It reads nothing, so concurrent increments cause no conflict.
+    ///
+    /// The transaction fails with `INVALID_FIELD` if it also puts or deletes the row, or reads it afterwards.
+    pub fn increment<K: KeyType>(&self, keyspace: &Keyspace<K>, key: impl IntoKey<K>, delta: i64) {
+        self.write(keyspace, key.into_key(), PendingWrite::Increment(delta));
     }
 
     /// Deletes a row when the transaction ends, if there is one.
     pub fn delete<K: KeyType>(&self, keyspace: &Keyspace<K>, key: impl IntoKey<K>) {
-        self.write(keyspace, key.into_key(), None);
+        self.write(keyspace, key.into_key(), PendingWrite::Delete);
     }
 
-    /// Refuses a keyspace of another cluster. Then the transaction also fails when it ends, because a write cannot return the
-    /// error, and the code may ignore that of a read. `what` is the keyspace or its lock, for the message.
-    pub(super) fn check_cluster<K: KeyType>(&self, what: &str, keyspace: &Keyspace<K>) -> Result<(), Error> {
-        let checked = self.run.client.check_same_cluster(what, keyspace.client());
-        checked.inspect_err(|refusal| self.run.state.lock().refusal = Some(refusal.clone()))
-    }
-
-    fn write<K: KeyType>(&self, keyspace: &Keyspace<K>, key: Bytes, value: Option<(Bytes, u64)>) {
-        if self.check_cluster("keyspace", keyspace).is_ok() {
-            self.write_at((keyspace.name(), key), value);
+    /// Lets the transaction end only if the lock is still held. Otherwise nothing is written, and the error is
+    /// `REQUIREMENT_FAILED`. So a program that has lost the lock without knowing it changes nothing.
+    ///
+    /// ```no_run
+    /// # async fn example(client: meridian::client::Client) -> Result<(), meridian::client::Error> {
+    /// let lease = client.lease(std::time::Duration::from_secs(10)).await?;
+    /// let guard = client.lock("report/lock", &lease).await?;
+    /// let rows = client.keyspace("default");
+    /// client
+    ///     .transaction(async |t| {
+    ///         t.require_lock(&guard);
+    ///         t.put(&rows, "report/result", "42");
+    ///         Ok(())
+    ///     })
+    ///     .await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn require_lock<K: KeyType>(&self, guard: &Guard<K>) {
+        if self.check_cluster("lock", &guard.keyspace).is_ok() {
+            // Any key can be given as bytes.
+            let keyspace: Keyspace = guard.keyspace.client().keyspace(guard.keyspace.name());
+            self.require(&keyspace, &guard.key, Expected::Version(guard.version()));
         }
     }
 
-    fn write_at(&self, place: Place, value: Option<(Bytes, u64)>) {
+    /// Refuses a keyspace of another cluster. `what` is the keyspace or its lock, for the message.
+    fn check_cluster<K: KeyType>(&self, what: &str, keyspace: &Keyspace<K>) -> Result<(), Error> {
+        self.or_refuse(self.run.client.check_same_cluster(what, keyspace.client()))
+    }
+
+    /// Lets an error also fail the commit, because a write cannot return it, and the code may ignore that of a read.
+    fn or_refuse<T>(&self, result: Result<T, Error>) -> Result<T, Error> {
+        result.inspect_err(|refusal| self.run.state.lock().refusal = Some(refusal.clone()))
+    }
+
+    fn write<K: KeyType>(&self, keyspace: &Keyspace<K>, key: Bytes, write: PendingWrite) {
+        if self.check_cluster("keyspace", keyspace).is_ok() {
+            self.write_at((keyspace.name(), key), write);
+        }
+    }
+
+    fn write_at(&self, place: Place, write: PendingWrite) {
         let mut state = self.run.state.lock();
         if state.has_ended {
             tracing::error!(keyspace = place.0, "a write after the end of its transaction is dropped");
@@ -358,7 +493,10 @@ impl Transaction {
         if state.rows.contains_key(&place) {
             state.hot.rewritten.insert(place.clone());
         }
-        state.writes.insert(place, value);
+        match write.after(state.writes.get(&place)) {
+            Ok(write) => drop(state.writes.insert(place, write)),
+            Err(refusal) => state.refusal = Some(refusal),
+        }
     }
 
     /// Forgets all writes so far. Return `Ok` afterwards to end without changing anything.
@@ -414,7 +552,7 @@ impl Transaction {
                 return Ok(Ok(()));
             }
             let mut request = state.reads.to_request();
-            request.writes = writes.into_iter().map(keyed_item).collect();
+            request.writes = writes.into_iter().map(|(place, write)| write.into_item(place)).collect();
             let count = required.len();
             request.checks.splice(0..0, required);
             (request, count, state.session.clone(), written)
@@ -441,16 +579,4 @@ impl Transaction {
         }
         Ok(Ok(()))
     }
-}
-
-fn written_row<K: KeyType>(key: Bytes, value: Bytes) -> Result<Row<K>, Error> {
-    Row::of_pb(v1::Row { key, value, ..Default::default() })
-}
-
-fn keyed_item(((keyspace, key), value): (Place, Option<(Bytes, u64)>)) -> v1::KeyedItem {
-    let op = match value {
-        Some((value, ttl_ms)) => batch_item::Op::Put(v1::PutRequest { key, value, ttl_ms, ..Default::default() }),
-        None => batch_item::Op::Delete(v1::DeleteRequest { key, ..Default::default() }),
-    };
-    v1::KeyedItem { keyspace, item: Some(v1::BatchItem { op: Some(op) }) }
 }

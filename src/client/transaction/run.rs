@@ -8,6 +8,7 @@
 
 use super::{
     hot_rows::{HotRows, Place},
+    pending::PendingWrite,
     pinning::Pinning,
     reads::{Reads, View},
 };
@@ -52,13 +53,12 @@ pub(super) struct State {
     pub(super) reads: Reads,
     /// The rows that were read by key. A row is read once.
     pub(super) rows: BTreeMap<Place, ReadRow>,
-    /// New values, each with its time to live in milliseconds or 0; `None` for rows that are deleted.
-    pub(super) writes: BTreeMap<Place, Option<(Bytes, u64)>>,
+    pub(super) writes: BTreeMap<Place, PendingWrite>,
     /// Conditions of the caller. If one does not hold, running again does not help.
     pub(super) required: Vec<v1::RowCheck>,
     /// What has changed, so that this run is in vain.
     pub(super) conflict: Option<String>,
-    /// Why the run must not be committed: the code has given it a keyspace or a lock of another cluster.
+    /// Why the run must not be committed: the code has used an object of another cluster, or misused an increment.
     pub(super) refusal: Option<Error>,
     pub(super) session: Option<Session>,
     pub(super) hot: HotRows,

@@ -13,11 +13,19 @@ use super::{
 };
 use crate::{client::DEADLINE, gateways};
 use bytes::Bytes;
-use meridian_client::{Error, Router, Row, Time, keys, router};
+use meridian_client::{BootInstant, Error, Router, Row, Time, keys, router};
 use meridian_proto::v1;
 use parking_lot::Mutex;
 use rand::RngExt as _;
-use std::{collections::BTreeMap, marker::PhantomData, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    marker::PhantomData,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    time::Duration,
+};
 
 struct Client(Router<gateways::Links>, Duration);
 
@@ -57,8 +65,8 @@ struct Moment {
 #[derive(Default)]
 pub(super) struct Seen(Mutex<Vec<Moment>>);
 
-/// Starts a mirror while rows are written, and looks at it after each change. Runs until it is aborted.
-pub(super) async fn follow(context: Arc<Context>, seen: Arc<Seen>) {
+/// Starts a mirror while rows are written, and looks at it after each change and each wait. Runs until it is aborted.
+pub(super) async fn follow(context: Arc<Context>, writes: Arc<Writes>, seen: Arc<Seen>) {
     let rng = &mut context.stream("the mirror");
     context.during_faults(rng.random_range(0..5_000)).await;
     let mut mirror = loop {
@@ -71,10 +79,31 @@ pub(super) async fn follow(context: Arc<Context>, seen: Arc<Seen>) {
             }
         }
     };
-    loop {
-        seen.0.lock().push(Moment { version: mirror.time().version(), rows: mirror.read(Clone::clone) });
-        mirror.changed().await;
-    }
+
+    // After a wait, the mirror must show no moment before the awaited version.
+    let awaited = AtomicU64::new(0);
+    let look = |mirror: &library::Mirror| {
+        let version = mirror.time().version().max(awaited.load(Relaxed));
+        seen.0.lock().push(Moment { version, rows: mirror.read(Clone::clone) });
+    };
+    let waiter = mirror.clone();
+    let waits = async {
+        loop {
+            pause(rng, 200..1_000).await;
+            let version = writes.last_version();
+            if version > waiter.time().version().max(awaited.load(Relaxed)) && waiter.wait_for(version).await.is_ok() {
+                awaited.store(version, Relaxed);
+                look(&waiter);
+            }
+        }
+    };
+    let changes = async {
+        loop {
+            look(&mirror);
+            mirror.changed().await;
+        }
+    };
+    tokio::join!(waits, changes);
 }
 
 /// Waits until the mirror has the last write. Checks that it always had the rows of its time.

@@ -8,6 +8,7 @@
 //! | `ordered` | `shared` | a watch has each change once, by version, with whole transactions |
 //! | `mirror` | `shared` | a mirror has the rows of one moment, which only moves on |
 //! | `positions` | `positions` | offsets, groups and counts agree with the rows, also at a snapshot |
+//! | `ledger` | `ledger` | in transactions, a reverse scan finds the last row, and increments count exactly |
 //! | `locks` | `coordination` | waiters keep their places, and dead ones do not block a lock |
 //! | `endings` | `endings` | a lock that nobody holds becomes free, and a call that has ended sends no write |
 //! | `counters` | `coordination` | the first increment starts the TTL, and later ones keep it |
@@ -32,6 +33,7 @@ mod etcd_again;
 pub(crate) mod etcd_calls;
 mod etcd_locks;
 pub(crate) mod leader_zones;
+mod ledger;
 mod locks;
 mod mirror;
 mod ordered;
@@ -62,7 +64,7 @@ use tokio::task::JoinHandle;
 const SHARE: f64 = 0.25;
 
 /// Each of these must have happened in many runs together.
-pub(crate) const COUNTED: [&str; 41] = [
+pub(crate) const COUNTED: [&str; 44] = [
     "ttl/expired",
     "ttl/not-expired",
     "quota/refused",
@@ -75,6 +77,9 @@ pub(crate) const COUNTED: [&str; 41] = [
     "positions/counts",
     "positions/snapshots",
     "positions/beside-changes",
+    "ledger/appended",
+    "ledger/conflicts",
+    "ledger/raised",
     "locks/taken",
     "locks/died",
     "endings/taken",
@@ -117,6 +122,8 @@ pub(crate) struct Features {
     pub(crate) mirror: bool,
     /// Scans with an offset or a delimiter, and counts.
     pub(crate) positions: bool,
+    /// Transactions with reverse scans and increments.
+    pub(crate) ledger: bool,
     /// The queue of a lock, and counters with a TTL.
     pub(crate) coordination: bool,
     /// Locks and puts of the client library whose calls are cancelled, or lose their answers.
@@ -146,12 +153,13 @@ pub(crate) struct Features {
 
 impl Features {
     /// The ways to make a plan smaller.
-    pub(crate) const REMOVALS: [fn(&mut Self); 18] = [
+    pub(crate) const REMOVALS: [fn(&mut Self); 19] = [
         |features| features.ttl = false,
         |features| features.quota = false,
         |features| features.ordered_watch = false,
         |features| features.mirror = false,
         |features| features.positions = false,
+        |features| features.ledger = false,
         |features| features.coordination = false,
         |features| features.endings = false,
         |features| features.recovery = false,
@@ -179,6 +187,7 @@ impl Features {
             ordered_watch: waiting_calls || has("ordered watch", SHARE),
             mirror: has("mirror", SHARE),
             positions: has("positions", SHARE),
+            ledger: has("ledger", SHARE),
             coordination: waiting_calls || has("coordination", SHARE),
             endings: has("endings", SHARE),
             recovery: has("recovery", SHARE),
@@ -246,6 +255,7 @@ impl Running {
         for (keyspace, is_used) in [
             (writes::KEYSPACE, has_transactions || features.ttl),
             (positions::KEYSPACE, features.positions),
+            (ledger::KEYSPACE, features.ledger),
             (recovery::KEYSPACE, features.recovery),
             (damage::KEYSPACE, features.damage),
             (locks::KEYSPACE, features.coordination),
@@ -278,10 +288,13 @@ impl Running {
             this.following.push(spawn(ordered::watch(context(), Arc::clone(&this.ordered))));
         }
         if features.mirror {
-            this.following.push(spawn(mirror::follow(context(), Arc::clone(&this.mirror))));
+            this.following.push(spawn(mirror::follow(context(), Arc::clone(&this.writes), Arc::clone(&this.mirror))));
         }
         if features.positions {
             this.working.extend(positions::start(&this.context));
+        }
+        if features.ledger {
+            this.working.extend((0..ledger::CLIENTS).map(|client| spawn(ledger::work(context(), client))));
         }
         if features.coordination {
             this.working.extend((0..locks::CLIENTS).map(|client| spawn(locks::contend(context(), client))));

@@ -14,14 +14,18 @@ git -C source init --quiet
 git -C source add .
 GIT_AUTHOR_DATE='1700000000 +0000' GIT_COMMITTER_DATE='1700000000 +0000' \
   git -C source -c user.name=test -c user.email=test@example.com -c commit.gpgsign=false commit --quiet --message test
-mkdir -p user/page user/rates
+mkdir -p user/leaderboard user/rates shop
 cp "$root/benches/clients/rates.go" user/rates
 cp -R "$here"/*.go "$here/interface" "$here/traced" user
-program_of_page go go >user/page/main.go
-# The second program of the page is the hook for OpenTelemetry.
-awk '$0 == "```go" { count++; next } count == 2 && /^```/ { exit } count == 2' "$root/docs/use/go.md" >user/traced/hook.go
-unformatted=$(gofmt -d source user)
+cp "$root/examples/leaderboard/main.go" user/leaderboard
+cp "$root/examples/tracing/hook.go" user/traced
+program_of_page go go >shop/main.go
+unformatted=$(gofmt -d source user shop)
 [ -z "$unformatted" ] || { echo "$unformatted"; exit 1; }
+
+# The page, as it stands.
+(cd shop && program_of_page go sh | MERIDIAN_SOURCE=$root bash -e && go vet . && go build -o ../page .)
+go -C "$root/clients/go" test -c -o "$PWD/suspension" ./internal/uptime
 
 export GOPRIVATE=$module GIT_ALLOW_PROTOCOL=file
 export GIT_CONFIG_COUNT=1 GIT_CONFIG_KEY_0=url.file://$PWD/source.insteadOf GIT_CONFIG_VALUE_0=https://$module
@@ -32,7 +36,7 @@ go get "$module/clients/go@$(git -C ../source rev-parse HEAD)"
 go get ./traced
 go vet ./...
 go build -o ../program .
-go build -o ../page ./page
+go build -o ../leaderboard ./leaderboard
 go build -o ../traced ./traced
 go build -o ../rates ./rates
 go test -c -o ../native .

@@ -52,11 +52,13 @@ type request struct {
 	Addresses, Numbers                                    []string
 	Keys                                                  []text
 	Steps                                                 []request
-	CAPem, Traceparent                                    string
+	CAPem, TLSName, Traceparent                           string
 	TokenCallback, OneConnection, Hashed, Sizes           bool
 	KeysOnly, ReturnPrevious, Previous, Always, Caught    bool
 	Replicas, Partitions                                  uint32
 	SplitAt                                               []text
+	Parts                                                 [4]string
+	Node                                                  int
 	JSON                                                  json.RawMessage
 }
 
@@ -117,6 +119,23 @@ func valueOf(row meridian.Row, found bool) any {
 		return nil
 	}
 	return text(row.Value)
+}
+
+func valuesOf(found []*meridian.Row) []any {
+	values := make([]any, len(found))
+	for index, row := range found {
+		if row != nil {
+			values[index] = text(row.Value)
+		}
+	}
+	return values
+}
+
+func expiryOf(row meridian.Row) string {
+	if row.Expires.IsZero() {
+		return "0"
+	}
+	return strconv.FormatInt(row.Expires.UnixMilli(), 10)
 }
 
 func (r request) value() []byte { return []byte(strings.Repeat(string(r.Value), max(r.Repeat, 1))) }
@@ -266,7 +285,13 @@ func step(t *meridian.Txn, rows meridian.Keyspace, s request) (seen []any, err e
 		row, found, err := t.Get(rows, key)
 		return []any{valueOf(row, found)}, err
 	case "getMany":
-		_, err = t.GetMany(rows, stringsOf(s.Keys)...)
+		found, err := t.GetMany(rows, stringsOf(s.Keys)...)
+		return []any{valuesOf(found)}, err
+	case "expires":
+		row, _, err := t.Get(rows, key)
+		return []any{expiryOf(row)}, err
+	case "increment":
+		t.Increment(rows, key, s.Delta)
 	case "append":
 		row, _, err := t.Get(rows, key)
 		t.Put(rows, key, []byte(strings.TrimSpace(string(row.Value)+" "+string(s.Value))))
@@ -343,6 +368,9 @@ func connect(ctx context.Context, r request) error {
 	if r.CAPem != "" {
 		options = append(options, meridian.CA([]byte(r.CAPem)))
 	}
+	if r.TLSName != "" {
+		options = append(options, meridian.TLSName(r.TLSName))
+	}
 	if r.OneConnection {
 		options = append(options, meridian.OneConnection())
 	}
@@ -362,6 +390,12 @@ func connect(ctx context.Context, r request) error {
 
 func run(ctx context.Context, r request) (any, error) {
 	switch r.Op {
+	case "key":
+		return keyOf(r.Parts), nil
+	case "parts":
+		return partsOf(string(r.Key)), nil
+	case "testCluster":
+		return testCluster.use(r), nil
 	case "connect":
 		return nil, connect(ctx, r)
 	case "close":
@@ -384,13 +418,7 @@ func runCall(ctx context.Context, client *meridian.Client, r request) (any, erro
 		return object{"value": valueOf(row, found), "version": decimal(row.Version), "level": strings.TrimPrefix(level, "consistency_")}, err
 	case "getMany":
 		found, err := rows.GetMany(ctx, stringsOf(r.Keys))
-		values := make([]any, len(found))
-		for index, row := range found {
-			if row != nil {
-				values[index] = text(row.Value)
-			}
-		}
-		return values, err
+		return valuesOf(found), err
 	case "put":
 		return written(rows.Put(ctx, key, r.value(), r.writeOptions()...))
 	case "delete":
@@ -409,10 +437,7 @@ func runCall(ctx context.Context, client *meridian.Client, r request) (any, erro
 		return scan(ctx, rows, r)
 	case "expires":
 		row, _, err := rows.Get(ctx, key)
-		if row.Expires.IsZero() {
-			return "0", err
-		}
-		return strconv.FormatInt(row.Expires.UnixMilli(), 10), err
+		return expiryOf(row), err
 	case "putJson":
 		_, err := rows.PutJSON(ctx, key, r.JSON)
 		return nil, err

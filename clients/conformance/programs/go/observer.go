@@ -3,6 +3,7 @@ package main
 import (
 	"context"
 	"errors"
+	"fmt"
 	"sync"
 
 	meridian "github.com/meridian-kv/meridian/clients/go"
@@ -39,7 +40,7 @@ func (o *observer) onCall(ctx context.Context, call meridian.Call) (meridian.Tra
 	return meridian.Trace{Parent: parent}, func(result meridian.CallResult) {
 		o.add(&o.calls, object{
 			"op": call.Operation, "keyspace": call.Keyspace,
-			"kind": kindOf(result.Err), "attempts": result.Attempts, "address": result.Address,
+			"kind": kindOf(result.Err), "message": fmt.Sprint(result.Err), "attempts": result.Attempts, "address": result.Address,
 		})
 	}
 }

@@ -10,7 +10,7 @@ copy_source clients/java proto/meridian
 maven --file source/clients/java spotless:check install javadoc:javadoc
 
 cp -R "$here" user
-cp "$root/benches/clients/Rates.java" user/src/main/java
+cp "$root/benches/clients/Rates.java" "$root"/examples/*/*.java user/src/main/java
 # Each example of the page with a public type becomes a file with its name.
 awk '/^```/ { if (name) printf "%s", text >("user/src/main/java/" name ".java"); name = text = ""; next }
   { text = text $0 "\n" }
@@ -30,6 +30,7 @@ echo '127.0.0.1 localhost my_node' >hosts
 command_of program "${java[@]}" -cp "$classes" Program
 command_of planted "${java[@]}" -cp "$PWD/classes-planted:$classes" Program
 command_of page "${java[@]}" -cp "$PWD/user/target/conformance-0.jar" Shop
+command_of leaderboard "${java[@]}" -cp "$classes" Leaderboard
 command_of traced "${java[@]}" -cp "$classes" Traced
 command_of rates java -cp "$classes" Rates
 command_of native "${java[@]}" -Djdk.net.hosts.file="$PWD/hosts" -cp "$classes" Native

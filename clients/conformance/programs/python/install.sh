@@ -8,3 +8,4 @@ python=(env "PYTHONPATH=$root/clients/python/python" "$root/target/python/bin/py
 command_of python "${python[@]}"
 command_of program "${python[@]}" "$here/program.py"
 command_of planted env MERIDIAN_PLANT=retry-renumbered "${python[@]}" "$here/program.py"
+command_of leaderboard "${python[@]}" "$root/examples/leaderboard/leaderboard.py"

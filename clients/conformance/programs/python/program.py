@@ -2,12 +2,14 @@
 
 import asyncio
 import json
+import struct
 import sys
 import time
 from contextlib import nullcontext, suppress
 from pathlib import Path
 
-from meridian_kv import AsyncClient, Client, MeridianError, Session, to_json
+from meridian_kv import AsyncClient, Client, MeridianError, Session, keys, to_json
+from meridian_kv.testing import Cluster
 
 #: The clients by their names, and the addresses of each.
 clients = {}
@@ -38,6 +40,14 @@ def seconds(r, name):
 
 def written(result):
     return {"applied": result.applied, "version": str(result.version), "number": str(result.number or 0)}
+
+
+def expiry_of(r):
+    return {"ttl": seconds(r, "ttlMs"), "lease": held.get(r.get("lease"))}
+
+
+def expires(found):
+    return str(round(found[1].at.timestamp() * 1000) if found and found[1].at else 0)
 
 
 def condition(r):
@@ -77,7 +87,7 @@ async def batch(rows, r):
     for s in r["steps"]:
         match s["op"]:
             case "put":
-                writes.put(raw(s["key"]), raw(s["value"]), if_absent=s.get("ifAbsent", False))
+                writes.put(raw(s["key"]), raw(s["value"]), if_absent=s.get("ifAbsent", False), **expiry_of(s))
             case "delete":
                 writes.delete(raw(s["key"]))
             case "increment":
@@ -102,9 +112,16 @@ async def step(t, rows, s, seen):
         case "append":
             t.put(rows, s["key"], f"{value_of(await t.get(rows, s['key'])) or ''} {s['value']}".strip())
         case "scan":
-            seen.append(pairs(await t.scan_prefix(rows, s["prefix"])))
+            found = await t.scan_prefix(rows, s["prefix"], reverse=s.get("reverse", False), limit=s.get("limit"))
+            seen.append(pairs(found))
+        case "getMany":
+            seen.append([value_of(row) for row in await t.get_many(rows, s["keys"])])
+        case "expires":
+            seen.append(expires(await t.get_with_expiry(rows, s["key"])))
+        case "increment":
+            t.increment(rows, s["key"], int(s["delta"]))
         case "put":
-            t.put(rows, s["key"], s["value"])
+            t.put(rows, s["key"], s["value"], **expiry_of(s))
         case "delete":
             t.delete(rows, s["key"])
         case "require":
@@ -141,7 +158,7 @@ async def page(rows, r):
 
 async def connect(r):
     limits = {"deadline": seconds(r, "timeoutMs"), "connect_deadline": seconds(r, "timeoutMs")}
-    ca = {"ca_file": r.get("caFile"), "ca_pem": r.get("caPem")}
+    ca = {"ca_file": r.get("caFile"), "ca_pem": r.get("caPem"), "tls_name": r.get("tlsName")}
     file = r.get("tokenFile")
     token = {"token_callback": Path(file).read_text} if r.get("tokenCallback") else {"token_file": file}
     client = AsyncClient(r["addresses"], cluster_id=r.get("clusterId"), **ca, **token, **limits)
@@ -177,8 +194,39 @@ async def create_keyspace(client, r):
     return (await client.admin.create_keyspace(r["name"], layout=layout, split_at=split_at, **counts)).created
 
 
+def key_of(first, integer, bits, last):
+    [number] = struct.unpack("d", struct.pack("Q", int(bits)))
+    with suppress(ValueError):
+        return keys.key(first, keys.Int(int(integer)), keys.Float(number), last)
+
+
+def parts_of(key):
+    with suppress(ValueError):
+        first, integer, number, last = keys.parts(key, str, keys.Int, keys.Float, str)
+        return [first, str(integer), str(struct.unpack("Q", struct.pack("d", number))[0]), last]
+
+
+def use_test_cluster(r):
+    match r["name"]:
+        case "new":
+            held[Cluster] = Cluster()
+        case "kill":
+            held[Cluster].kill(r["node"])
+        case "start":
+            held[Cluster].start(r["node"])
+        case "stop":
+            held[Cluster].stop()
+    return held[Cluster].addresses
+
+
 async def run(r):
     match r["op"]:
+        case "key":
+            return key_of(*r["parts"])
+        case "parts":
+            return parts_of(raw(r["key"]))
+        case "testCluster":
+            return await asyncio.to_thread(use_test_cluster, r)
         case "connect":
             return await connect(r)
         case "close":
@@ -197,7 +245,7 @@ async def run(r):
 async def run_call(client, r):
     rows, key, prefix = client.keyspace(r["keyspace"]), raw(r.get("key")), raw(r.get("prefix"))
     call = {"deadline": seconds(r, "timeoutMs"), "session": held.get(r.get("session"))}
-    expiry = {"ttl": seconds(r, "ttlMs"), "lease": held.get(r.get("lease"))}
+    expiry = expiry_of(r)
     match r["op"]:
         case "get":
             row, info = await rows.get_with_info(key, **read(r), **call)
@@ -215,8 +263,7 @@ async def run_call(client, r):
             row = await rows.get(key, **call)
             return row and row.json()
         case "expires":
-            found = await rows.get_with_expiry(key, **call)
-            return str(round(found[1].at.timestamp() * 1000) if found and found[1].at else 0)
+            return expires(await rows.get_with_expiry(key, **call))
         case "delete":
             return written(await rows.delete(key, **condition(r), **call))
         case "increment":
@@ -310,6 +357,8 @@ async def answer(r):
         fields = {"result": await run(r)}
     except MeridianError as e:
         fields = {"kind": e.kind, "outcome": e.outcome or "", "waits": bool(e.retry_after), "message": e.message}
+    except ValueError as e:
+        fields = {"kind": "WRONG_ARGUMENT", "outcome": "not applied", "waits": False, "message": str(e)}
     except (asyncio.CancelledError, RuntimeError) as e:  # the latter is for the use of a closed client
         fields = {"kind": "CANCELLED", "outcome": "unknown", "waits": False, "message": str(e)}
     print(json.dumps({"id": r["id"], **fields}), flush=True)

@@ -4,7 +4,10 @@ use bytes::Bytes;
 use futures_util::{TryStreamExt as _, future};
 use meridian::client::{
     Client, Consistency, Error, Events, Expected, Guard, Keyspace, Lease, Mirror, Outcome, RawKeys, Row, Scan, Session,
-    Time, Transaction, Written, to_json,
+    Time, Transaction, Written,
+    keys::{self, Prefix},
+    testing::TestCluster,
+    to_json,
 };
 use meridian::proto::v1;
 use parking_lot::Mutex;
@@ -40,6 +43,7 @@ struct Request {
     token_file: Option<String>,
     ca_file: Option<String>,
     ca_pem: Option<String>,
+    tls_name: Option<String>,
     cluster_id: Option<String>,
     at: Option<String>,
     if_version: Option<String>,
@@ -72,6 +76,8 @@ struct Request {
     addresses: Vec<String>,
     numbers: Vec<String>,
     keys: Vec<String>,
+    parts: [String; 4],
+    node: usize,
     steps: Vec<Request>,
 }
 
@@ -169,6 +175,10 @@ impl Request {
         }
     }
 
+    fn held_lease(&self) -> Lease {
+        named(self.lease.as_deref().expect("a lease"))
+    }
+
     fn ttl(&self) -> Option<Duration> {
         (self.ttl_ms > 0).then(|| Duration::from_millis(self.ttl_ms))
     }
@@ -211,6 +221,9 @@ macro_rules! with_options {
 
 async fn batch(rows: &Keyspace, r: &Request) -> Answer {
     let writes = r.steps.iter().fold(rows.batch(), |writes, s| match (s.op.as_str(), s.condition()) {
+        ("put", expected) if s.lease.is_some() => {
+            writes.put_with_lease(raw(&s.key), expected, raw(&s.value), &s.held_lease())
+        }
         ("put", Some(expected)) => writes.put_when(raw(&s.key), expected, raw(&s.value)),
         ("put", None) => writes.put(raw(&s.key), raw(&s.value)),
         ("delete", _) => writes.delete(raw(&s.key)),
@@ -228,7 +241,21 @@ async fn step(t: &Transaction, rows: &Keyspace, s: &Request) -> Result<Option<Va
     let key = raw(&s.key);
     match s.op.as_str() {
         "get" => return Ok(Some(json!(t.get(rows, key).await?.map(|row| text(&row.value))))),
-        "scan" => return Ok(Some(pairs(&t.scan(rows, raw(&s.prefix)..raw(&format!("{}\u{ff}", s.prefix))).await?))),
+        "getMany" => {
+            let found = t.get_many(rows, s.keys.iter().map(|key| raw(key)).collect::<Vec<_>>()).await?;
+            return Ok(Some(found.into_iter().map(|row| row.map(|row| text(&row.value))).collect()));
+        }
+        "expires" => {
+            let at = t.get_with_expiry(rows, key).await?.and_then(|(_, expiry)| expiry.at_unix_ms);
+            return Ok(Some(json!(at.unwrap_or(0).to_string())));
+        }
+        "scan" => {
+            let range = Prefix(raw(&s.prefix));
+            let limit = s.limit.map_or(usize::MAX, |limit| limit as usize);
+            let found =
+                if s.reverse { t.scan_last(rows, range, limit).await } else { t.scan_first(rows, range, limit).await };
+            return Ok(Some(pairs(&found?)));
+        }
         "gets" => {
             let mut sum = 0;
             for at in 0..s.size {
@@ -243,6 +270,9 @@ async fn step(t: &Transaction, rows: &Keyspace, s: &Request) -> Result<Option<Va
             let old = t.get(rows, key.clone()).await?.map(|row| text(&row.value) + " ");
             t.put(rows, key, old.unwrap_or_default() + &s.value);
         }
+        "increment" => t.increment(rows, key, number(&s.delta)),
+        "put" if s.lease.is_some() => t.put_with_lease(rows, key, raw(&s.value), &s.held_lease()),
+        "put" if s.ttl_ms > 0 => t.put_for(rows, key, raw(&s.value), Duration::from_millis(s.ttl_ms)),
         "put" => t.put(rows, key, raw(&s.value)),
         "delete" => t.delete(rows, key),
         "require" => with(&s.name, |guard: &Arc<Guard>| t.require_lock(guard)),
@@ -296,6 +326,7 @@ async fn connect(r: &Request) -> Answer {
     let builder = maybe(builder, r.cluster_id.as_ref(), |builder, id| builder.cluster_id(id));
     let builder = maybe(builder, r.ca_file.as_ref(), |builder, file| builder.ca_file(file));
     let builder = maybe(builder, r.ca_pem.as_ref(), |builder, pem| builder.ca_pem(pem));
+    let builder = maybe(builder, r.tls_name.as_ref(), |builder, name| builder.tls_name(name));
     Ok(keep(&client_key(&r.client), builder.connect().await?))
 }
 
@@ -322,8 +353,32 @@ async fn count(rows: &Keyspace, r: &Request) -> Answer {
     Ok(json!(maybe(count, r.time(), |count, time| count.at(time)).await?))
 }
 
+fn key_of([first, integer, bits, last]: &[String; 4]) -> Option<String> {
+    keys::key((first, number::<i64>(integer), f64::from_bits(number(bits)), last)).ok()
+}
+
+fn parts_of(key: &[u8]) -> Option<[String; 4]> {
+    let (first, integer, float, last): (String, i64, f64, String) = keys::parts(key).ok()?;
+    Some([first, integer.to_string(), float.to_bits().to_string(), last])
+}
+
+async fn use_test_cluster(r: &Request) -> std::io::Result<Value> {
+    static CLUSTER: tokio::sync::Mutex<Option<TestCluster>> = tokio::sync::Mutex::const_new(None);
+    let mut cluster = CLUSTER.lock().await;
+    match (r.name.as_str(), cluster.as_mut()) {
+        ("kill", Some(running)) => running.kill(r.node).await?,
+        ("start", Some(running)) => running.start(r.node).await?,
+        ("stop", _) => *cluster = None,
+        _ => *cluster = Some(TestCluster::new(&[]).await?),
+    }
+    Ok(json!(cluster.as_ref().map(TestCluster::addresses)))
+}
+
 async fn run(r: &Request) -> Answer {
     match r.op.as_str() {
+        "key" => Ok(json!(key_of(&r.parts))),
+        "parts" => Ok(json!(parts_of(&raw(&r.key)))),
+        "testCluster" => Ok(use_test_cluster(r).await.expect("the test cluster works")),
         "connect" => connect(r).await,
         "close" => close(&r.client).await,
         "cancel" => Ok(json!(with(&r.request.to_string(), future::AbortHandle::abort))),
@@ -360,7 +415,7 @@ async fn lease_of(client: &Client, r: &Request) -> Result<Lease, Error> {
 async fn run_call(client: Client, r: &Request) -> Answer {
     let rows = client.keyspace(&r.keyspace);
     let key = raw(&r.key);
-    let range = raw(&r.prefix)..raw(&format!("{}\u{ff}", r.prefix));
+    let range = Prefix(raw(&r.prefix));
     Ok(match r.op.as_str() {
         "get" => {
             let get = with_options!(rows.get(key).consistency(r.consistency()), r);
@@ -493,6 +548,7 @@ async fn answer(r: Request, cancellation: future::AbortRegistration) {
 fn main() -> anyhow::Result<()> {
     #[cfg(debug_assertions)]
     meridian::plant::set_from_env()?;
+    tracing_subscriber::fmt().with_max_level(tracing::Level::WARN).with_writer(std::io::stderr).init();
     let runtime = tokio::runtime::Runtime::new()?;
     for line in std::io::stdin().lines() {
         let r: Request = serde_json::from_str(&line?)?;

@@ -4,30 +4,27 @@
 . "$(dirname "$0")/../install.sh"
 
 export npm_config_audit=false npm_config_fund=false npm_config_loglevel=error
-# Prints the block of code on the page that has some words.
-block_with() {
-  awk -v words="$1" '/^```/ { if (inside && index(block, words)) printf "%s", block; inside = !inside; block = ""; next }
-    { block = block $0 "\n" }' "$root/docs/use/typescript.md"
-}
 
 copy_source clients/typescript proto/meridian
 git -C source init --quiet
 git -C source add .
 git -C source -c user.name=test -c user.email=test@localhost -c commit.gpgsign=false commit --quiet --message source
 
-mkdir user
-cd user
+# The page, as it stands.
+mkdir shop user
+cd shop
+MERIDIAN_GIT_URL=file://$PWD/../source bash -ec "$(program_of_page typescript sh)" >/dev/null
+program_of_page typescript ts >shop.ts
+cp "$root/examples/leaderboard/leaderboard.ts" .
+npx tsc
+
+cd ../user
 echo '{"type": "module"}' >package.json
-block_with 'git clone' >steps.sh
-MERIDIAN_GIT_URL=file://$PWD/../source bash -e steps.sh
-mv meridian-source ../clone
-client=$(cd ../clone/clients/typescript && pwd)
+client=$(cd ../meridian-source/clients/typescript && pwd)
 (cd "$client" && npm run --silent lint && npm run --silent reference)
 
-npm install --save-exact @opentelemetry/api@1.9.0 @opentelemetry/sdk-trace-node@2.12.2 esbuild@0.28.2
-cp "$here"/*.ts "$here"/*.cts "$root/benches/clients/rates.ts" .
-program_of_page typescript ts >page.ts
-block_with @opentelemetry/api >tracing.ts
+npm install --save-exact ../shop/meridian-kv-*.tgz @opentelemetry/api@1.9.0 @opentelemetry/sdk-trace-node@2.12.2 esbuild@0.28.2
+cp "$here"/*.ts "$here"/*.cts "$root/benches/clients/rates.ts" "$root"/examples/*/*.ts ../shop/shop.ts .
 cat >tsconfig.json <<JSON
 {"compilerOptions": {"strict": true, "target": "es2022", "lib": ["es2023", "esnext.disposable"], "module": "nodenext",
   "typeRoots": ["$client/node_modules/@types"]}}
@@ -51,7 +48,8 @@ calls=node_modules/meridian-kv/dist/calls.js
 planted "user/$calls" 's/op(session)/op(undefined)/' >"user-planted/$calls"
 command_of program node "$PWD/user/program.js"
 command_of planted node "$PWD/user-planted/program.js"
-command_of page node "$PWD/user/page.js"
+command_of page node "$PWD/shop/shop.js"
+command_of leaderboard node "$PWD/shop/leaderboard.js"
 command_of rates node "$PWD/user/rates.js"
 command_of traced node "$PWD/user/traced.js"
 command_of native node "$PWD/user/native.test.js"

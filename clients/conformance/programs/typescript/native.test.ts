@@ -176,3 +176,20 @@ void test('calls beyond pendingBytesMax are refused', async () => {
   const refusal = { kind: 'OVERLOADED', outcome: 'not applied' };
   await assert.rejects(small.keyspace('rows').put('large', Buffer.alloc(4096)), refusal);
 });
+
+void test('a mirror of integers, and the facts of results', async () => {
+  await cluster.client.createKeyspace('digits', { integerKeys: true, keyMax: 10n });
+  const digits = cluster.client.keyspace('digits');
+  const refusal = (await digits.put(10n, '').catch((error: unknown) => error)) as MeridianError;
+  assert.deepEqual([refusal.field, refusal.metadata['max'], refusal.retryable], ['key', '10', false]);
+
+  using mirror = await digits.mirror({ key: 9n });
+  for (const existed of [false, true]) {
+    const changed = new Promise<void>((resolve) => mirror.onChange(resolve));
+    const written = await digits.put(9n, '', { ttlMs: 3_600_000, returnPrevious: true });
+    assert.deepEqual([written.existed, Boolean(written.previous)], [existed, existed]);
+    await changed;
+    assert.equal(mirror.get(9n)?.version, written.version);
+    assert.ok(mirror.get(9n)?.expires);
+  }
+});

@@ -6,14 +6,15 @@ import { createInterface } from 'node:readline';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { type Client, type Keyspace, MeridianError, type Row, Session, type Written, connect } from 'meridian-kv';
 import type { CallOptions, Hooks, Lease, Lock, Mirror, ReadOptions, Transaction, Watch, Write } from 'meridian-kv';
+import { keyOf, partsOf, useTestCluster } from './local.js';
 
 type Texts = 'op' | 'keyspace' | 'name' | 'key' | 'value' | 'prefix' | 'delta';
 type MaybeTexts = 'session' | 'lease' | 'level' | 'token' | 'at' | 'ifVersion' | 'ifValue' | 'client' | 'owner';
 type Flags = 'ifAbsent' | 'ifPresent' | 'atomic' | 'reverse' | 'ordered' | 'weaker' | 'previous' | 'returnPrevious';
 type Request = Record<Texts, string> &
-  Record<'id' | 'request' | 'size' | 'timeoutMs' | 'ttlMs' | 'busyMs', number> &
-  Record<'addresses' | 'numbers' | 'keys', string[]> &
-  Partial<Record<MaybeTexts | 'tokenFile' | 'caFile' | 'caPem' | 'clusterId' | 'traceparent', string>> &
+  Record<'id' | 'request' | 'size' | 'timeoutMs' | 'ttlMs' | 'busyMs' | 'node', number> &
+  Record<'addresses' | 'numbers' | 'keys' | 'parts', string[]> &
+  Partial<Record<MaybeTexts | 'tokenFile' | 'caFile' | 'caPem' | 'tlsName' | 'clusterId' | 'traceparent', string>> &
   Partial<Record<'from' | 'after' | 'to' | 'through' | 'delimiter', string>> &
   Partial<Record<'limit' | 'offset' | 'holdAt' | 'repeat' | 'stalenessMs' | 'replicas' | 'partitions', number>> &
   Partial<Record<Flags | 'tokenCallback' | 'oneConnection' | 'hashed' | 'sizes' | 'always' | 'caught', boolean>> & {
@@ -78,7 +79,7 @@ const hooks: Hooks = {
     traceparent: traceparent.getStore(),
     onEnd: ({ error, attempts, address }) => {
       const kind = (error as MeridianError | undefined)?.kind ?? '';
-      record(observed.calls, { op: operation, keyspace, kind, attempts, address });
+      record(observed.calls, { op: operation, keyspace, kind, message: String(error), attempts, address });
     },
   }),
   onConnection: ({ event, address }) => record(observed.events, { event, address }),
@@ -93,9 +94,9 @@ function takeObserved(): object {
 async function reconnect(r: Request, call: CallOptions): Promise<void> {
   clients.get(r.client)?.close();
   takeObserved();
-  const { tokenFile, caFile, caPem, clusterId, oneConnection } = r;
+  const { tokenFile, caFile, caPem, tlsName, clusterId, oneConnection } = r;
   const token = r.tokenCallback ? { tokenCallback: () => readFile(tokenFile!, 'utf8') } : { tokenFile };
-  const options = { ...call, ...token, ...hooks, caFile, caPem, clusterId, oneConnection };
+  const options = { ...call, ...token, ...hooks, caFile, caPem, tlsName, clusterId, oneConnection };
   clients.set(r.client, await connect(r.addresses, options));
 }
 
@@ -152,7 +153,9 @@ async function batch(rows: Keyspace, r: Request, call: CallOptions): Promise<boo
 /** Adds what the step reads to `seen`. */
 async function step(t: Transaction, rows: Keyspace, s: Request, seen: unknown[]): Promise<void> {
   if (s.op === 'get') seen.push(text(await t.get(rows, s.key)));
-  if (s.op === 'getMany') await t.getMany(rows, s.keys);
+  if (s.op === 'getMany') seen.push((await t.getMany(rows, s.keys)).map(text));
+  if (s.op === 'expires') seen.push(`${(await t.get(rows, s.key))?.expires?.getTime() ?? 0}`);
+  if (s.op === 'increment') t.increment(rows, s.key, BigInt(s.delta));
   if (s.op === 'gets') seen.push(await sumOfGets(t, rows, s));
   if (s.op === 'spoil') (await t.get(rows, s.key))?.value.fill('B');
   if (s.op === 'append') t.put(rows, s.key, `${text(await t.get(rows, s.key)) ?? ''} ${s.value}`.trim());
@@ -178,6 +181,9 @@ async function transaction(client: Client, rows: Keyspace, r: Request, call: Cal
 }
 
 async function run(r: Request, call: CallOptions): Promise<unknown> {
+  if (r.op === 'key') return keyOf(r.parts);
+  if (r.op === 'parts') return partsOf(bytes(r.key));
+  if (r.op === 'testCluster') return useTestCluster(r.name, r.node);
   if (r.op === 'connect') return reconnect(r, call);
   if (r.op === 'cancel') return running.get(r.request)?.abort();
   if (r.op === 'occupy') return occupy(r.busyMs);
@@ -303,6 +309,9 @@ async function runNamed(client: Client, r: Request, call: CallOptions): Promise<
 }
 
 function failed(error: unknown): object {
+  if (error instanceof TypeError) {
+    return { kind: 'WRONG_ARGUMENT', outcome: 'not applied', waits: false, message: error.message };
+  }
   if (!(error instanceof MeridianError)) throw error;
   return { kind: error.kind, outcome: error.outcome ?? '', waits: error.retryAfterMs > 0, message: error.message };
 }

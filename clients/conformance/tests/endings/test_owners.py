@@ -27,6 +27,9 @@ def uses_of(owner, key):
         "put": put(f"{key}/moved", **foreign),
         "delete": step("delete", f"{key}/moved", **foreign),
         "requireAbsent": step("requireAbsent", f"{key}/absent", **foreign),
+        "getMany": step("getMany", keys=[key], **foreign),
+        "increment": step("increment", f"{key}/count", delta="1", **foreign),
+        "put with a lease": put(key, lease=lease),
         "require": step("require", name=lock),
     }
     if owner.program.has_router:
@@ -35,11 +38,9 @@ def uses_of(owner, key):
         if owner.language == "rust":
             calls["mirror"] = step("mirror", name=key, prefix=key, **foreign)
     else:
-        calls["batch"] = step("batch", steps=[put(key, lease=lease)])
-        calls["atomic batch"] = step("batch", steps=[put(f"{key}/first"), put(key, lease=lease)], atomic=True)
         calls["snapshot"] = step("snapshot", **foreign)
-        steps["getMany"] = step("getMany", keys=[key], **foreign)
-        steps["put with a lease"] = put(key, lease=lease)
+    calls["batch"] = step("batch", steps=[put(key, lease=lease)])
+    calls["atomic batch"] = step("batch", steps=[put(f"{key}/first"), put(key, lease=lease)], atomic=True)
     for name, one in steps.items():
         calls[f"transaction, {name}"] = step("transaction", steps=[put(f"{key}/own"), one])
         calls[f"transaction, {name}, caught"] = step("transaction", steps=[put(f"{key}/own"), one | {"caught": True}])

@@ -826,7 +826,7 @@ class AsyncMirror(Generic[K]):
             return await self._mirror.changed(timeout)
 
     async def wait_for(self, version: int) -> None:
-        """Waits until the copy has the write with this version, which must have changed one of its rows.
+        """Waits until the copy has the write with this version, also one that has changed none of its rows.
 
         Raises:
             DeadlineExceededError: After the deadline of the client.
@@ -932,7 +932,7 @@ class AsyncLock:
 
     @property
     def is_held(self) -> bool:
-        """Whether the lock is sure to be held at this moment."""
+        """Whether the lock is held. A deleted or overwritten row is noticed after about a second."""
         return self._lock.is_held
 
     async def wait_until_lost(self) -> None:
@@ -980,9 +980,10 @@ class AsyncBatch(Generic[K]):
         if_version: int | None = None,
         if_value: Value | None = None,
         ttl: Seconds | None = None,
+        lease: AsyncLease | None = None,
     ) -> Self:
-        """Adds an item that sets the value of a row. With `ttl`, the row is removed after this time."""
-        self._batch.put(key, value, (if_absent, if_present, if_version, if_value), ttl)
+        """Adds an item that sets the value of a row. The row is removed after `ttl`, or when `lease` ends."""
+        self._batch.put(key, value, (if_absent, if_present, if_version, if_value), (ttl, lease and lease._used()))
         return self
 
     def delete(
@@ -1035,6 +1036,15 @@ class AsyncTransaction:
         """Reads a row; `None` if there is none with this key. A row that this transaction has written has version 0."""
         return await self._run.get(keyspace._rows, key)
 
+    async def get_with_expiry(self, keyspace: AsyncKeyspace[K], key: Key) -> tuple[Row[K], Expiry] | None:
+        """Reads a row, and also returns when it expires. A row that this transaction has written has no expiry yet."""
+        found = await self._run.get_with_expiry(keyspace._rows, key)
+        return found and (found[0], Expiry._of(*found[1]))
+
+    async def get_many(self, keyspace: AsyncKeyspace[K], keys: Iterable[Key]) -> list[Row[K] | None]:
+        """Reads many rows concurrently. The result has one item for each key, in the order of the keys."""
+        return await self._run.get_many(keyspace._rows, keys)
+
     async def scan(
         self,
         keyspace: AsyncKeyspace[K],
@@ -1043,6 +1053,7 @@ class AsyncTransaction:
         *,
         include_start: bool = True,
         include_end: bool = False,
+        reverse: bool = False,
         limit: int | None = None,
     ) -> list[Row[K]]:
         """Reads the rows from `start` up to `end`. The function also runs again if a row was added to this range.
@@ -1050,18 +1061,36 @@ class AsyncTransaction:
         With `limit`, that is true for the range up to the last row that was read.
         """
         range_ = (start, end, include_start, include_end)
-        return await self._run.scan(keyspace._rows, range_, limit)
+        return await self._run.scan(keyspace._rows, range_, limit, reverse)
 
-    async def scan_prefix(self, keyspace: AsyncKeyspace[K], prefix: Value, *, limit: int | None = None) -> list[Row[K]]:
+    async def scan_prefix(
+        self, keyspace: AsyncKeyspace[K], prefix: Value, *, reverse: bool = False, limit: int | None = None
+    ) -> list[Row[K]]:
         """Reads the rows whose keys begin with `prefix`, as `scan` does."""
-        return await self.scan(keyspace, *keyspace._rows.range_of_prefix(prefix), limit=limit)
+        start, end = keyspace._rows.range_of_prefix(prefix)
+        return await self.scan(keyspace, start or None, end, reverse=reverse, limit=limit)
 
-    def put(self, keyspace: AsyncKeyspace[K], key: Key, value: Value, *, ttl: Seconds | None = None) -> None:
+    def put(
+        self,
+        keyspace: AsyncKeyspace[K],
+        key: Key,
+        value: Value,
+        *,
+        ttl: Seconds | None = None,
+        lease: AsyncLease | None = None,
+    ) -> None:
         """Sets the value of a row when the transaction ends, and creates the row if there is none.
 
-        With `ttl`, the row is removed after this time.
+        The row is removed after `ttl`, or when `lease` ends.
         """
-        self._run.put(keyspace._rows, key, value, ttl)
+        self._run.put(keyspace._rows, key, value, (ttl, lease and lease._used()))
+
+    def increment(self, keyspace: AsyncKeyspace[K], key: Key, delta: int = 1) -> None:
+        """Adds to a counter when the transaction ends. It reads nothing, so concurrent increments cause no conflict.
+
+        The transaction raises `InvalidFieldError` if it also puts or deletes the row, or reads it afterwards.
+        """
+        self._run.increment(keyspace._rows, key, delta)
 
     def delete(self, keyspace: AsyncKeyspace[K], key: Key) -> None:
         """Deletes a row when the transaction ends, if there is one."""
@@ -1239,6 +1268,7 @@ class AsyncAdmin:
     ) -> messages.RecoverPartitionReply:
         """Recovers a partition whose quorum is lost for ever: it continues from one replica that is left.
 
+        If none is left, the partition begins empty, and refuses calls until it is restored from a backup.
         Without `accept_data_loss`, only reports what would be done and what may be lost.
         """
         fields = {"partition": partition, "accept_data_loss": accept_data_loss, "from": from_node}

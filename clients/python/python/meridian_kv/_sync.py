@@ -822,7 +822,7 @@ class Mirror(Generic[K]):
             return self._mirror.changed(timeout)
 
     def wait_for(self, version: int) -> None:
-        """Waits until the copy has the write with this version, which must have changed one of its rows.
+        """Waits until the copy has the write with this version, also one that has changed none of its rows.
 
         Raises:
             DeadlineExceededError: After the deadline of the client.
@@ -928,7 +928,7 @@ class Lock:
 
     @property
     def is_held(self) -> bool:
-        """Whether the lock is sure to be held at this moment."""
+        """Whether the lock is held. A deleted or overwritten row is noticed after about a second."""
         return self._lock.is_held
 
     def wait_until_lost(self) -> None:
@@ -976,9 +976,10 @@ class Batch(Generic[K]):
         if_version: int | None = None,
         if_value: Value | None = None,
         ttl: Seconds | None = None,
+        lease: Lease | None = None,
     ) -> Self:
-        """Adds an item that sets the value of a row. With `ttl`, the row is removed after this time."""
-        self._batch.put(key, value, (if_absent, if_present, if_version, if_value), ttl)
+        """Adds an item that sets the value of a row. The row is removed after `ttl`, or when `lease` ends."""
+        self._batch.put(key, value, (if_absent, if_present, if_version, if_value), (ttl, lease and lease._used()))
         return self
 
     def delete(
@@ -1031,6 +1032,15 @@ class Transaction:
         """Reads a row; `None` if there is none with this key. A row that this transaction has written has version 0."""
         return self._run.get(keyspace._rows, key)
 
+    def get_with_expiry(self, keyspace: Keyspace[K], key: Key) -> tuple[Row[K], Expiry] | None:
+        """Reads a row, and also returns when it expires. A row that this transaction has written has no expiry yet."""
+        found = self._run.get_with_expiry(keyspace._rows, key)
+        return found and (found[0], Expiry._of(*found[1]))
+
+    def get_many(self, keyspace: Keyspace[K], keys: Iterable[Key]) -> list[Row[K] | None]:
+        """Reads many rows concurrently. The result has one item for each key, in the order of the keys."""
+        return self._run.get_many(keyspace._rows, keys)
+
     def scan(
         self,
         keyspace: Keyspace[K],
@@ -1039,6 +1049,7 @@ class Transaction:
         *,
         include_start: bool = True,
         include_end: bool = False,
+        reverse: bool = False,
         limit: int | None = None,
     ) -> list[Row[K]]:
         """Reads the rows from `start` up to `end`. The function also runs again if a row was added to this range.
@@ -1046,18 +1057,36 @@ class Transaction:
         With `limit`, that is true for the range up to the last row that was read.
         """
         range_ = (start, end, include_start, include_end)
-        return self._run.scan(keyspace._rows, range_, limit)
+        return self._run.scan(keyspace._rows, range_, limit, reverse)
 
-    def scan_prefix(self, keyspace: Keyspace[K], prefix: Value, *, limit: int | None = None) -> list[Row[K]]:
+    def scan_prefix(
+        self, keyspace: Keyspace[K], prefix: Value, *, reverse: bool = False, limit: int | None = None
+    ) -> list[Row[K]]:
         """Reads the rows whose keys begin with `prefix`, as `scan` does."""
-        return self.scan(keyspace, *keyspace._rows.range_of_prefix(prefix), limit=limit)
+        start, end = keyspace._rows.range_of_prefix(prefix)
+        return self.scan(keyspace, start or None, end, reverse=reverse, limit=limit)
 
-    def put(self, keyspace: Keyspace[K], key: Key, value: Value, *, ttl: Seconds | None = None) -> None:
+    def put(
+        self,
+        keyspace: Keyspace[K],
+        key: Key,
+        value: Value,
+        *,
+        ttl: Seconds | None = None,
+        lease: Lease | None = None,
+    ) -> None:
         """Sets the value of a row when the transaction ends, and creates the row if there is none.
 
-        With `ttl`, the row is removed after this time.
+        The row is removed after `ttl`, or when `lease` ends.
         """
-        self._run.put(keyspace._rows, key, value, ttl)
+        self._run.put(keyspace._rows, key, value, (ttl, lease and lease._used()))
+
+    def increment(self, keyspace: Keyspace[K], key: Key, delta: int = 1) -> None:
+        """Adds to a counter when the transaction ends. It reads nothing, so concurrent increments cause no conflict.
+
+        The transaction raises `InvalidFieldError` if it also puts or deletes the row, or reads it afterwards.
+        """
+        self._run.increment(keyspace._rows, key, delta)
 
     def delete(self, keyspace: Keyspace[K], key: Key) -> None:
         """Deletes a row when the transaction ends, if there is one."""
@@ -1235,6 +1264,7 @@ class Admin:
     ) -> messages.RecoverPartitionReply:
         """Recovers a partition whose quorum is lost for ever: it continues from one replica that is left.
 
+        If none is left, the partition begins empty, and refuses calls until it is restored from a backup.
         Without `accept_data_loss`, only reports what would be done and what may be lost.
         """
         fields = {"partition": partition, "accept_data_loss": accept_data_loss, "from": from_node}

@@ -11,11 +11,13 @@ from __future__ import annotations
 
 import json
 import os
+import queue
 import shutil
 import subprocess
 import sys
 import threading
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from types import TracebackType
 from typing import IO, TYPE_CHECKING, Any
@@ -73,8 +75,11 @@ class Cluster:
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
+            env={**os.environ, "MERIDIAN_DEV_COMMANDS": "1"},
             start_new_session=True,  # Ctrl-C is for the tests. They stop the cluster then.
         )
+        self._owner = os.getpid()
+        self._lines: queue.Queue[bytes] = queue.Queue()
         try:
             self.addresses = self._wait_until_ready()["endpoints"]
         except BaseException:
@@ -87,19 +92,35 @@ class Cluster:
         said: list[bytes] = []
         reader = threading.Thread(target=_read_all, args=(self._process.stderr, said), daemon=True)
         reader.start()
-        late = threading.Timer(START_SECONDS, self._process.stdin.close if self._process.stdin else lambda: None)
-        late.start()
-        try:
-            line = self._process.stdout.readline()
-        finally:
-            late.cancel()
-        if line:
-            threading.Thread(target=_read_all, args=(self._process.stdout, []), daemon=True).start()
+        threading.Thread(target=_pass_lines, args=(self._process.stdout, self._lines), daemon=True).start()
+        if line := self._next_line():
             ready: dict[str, Any] = json.loads(line)
             return ready
+        self.stop()
         reader.join(STOP_SECONDS)
         why = b"".join(said).decode(errors="replace").strip() or f"it was not ready after {START_SECONDS:.0f} s"
         raise RuntimeError(f"the cluster did not start: {why}")
+
+    def _next_line(self) -> bytes:
+        """Empty if the cluster has ended, or takes too long."""
+        try:
+            return self._lines.get(timeout=START_SECONDS)
+        except queue.Empty:
+            return b""
+
+    def _ask(self, command: str) -> None:
+        assert self._process.stdin is not None
+        os.write(self._process.stdin.fileno(), f"{command}\n".encode())
+        if (answer := self._next_line().decode().strip()) != "ok":
+            raise RuntimeError(answer or "the cluster does not answer; is `meridian` older than 0.7?")
+
+    def kill(self, node: int) -> None:
+        """Ends a node as a crash would. `node` is an index of `addresses`."""
+        self._ask(f"kill {node:d}")
+
+    def start(self, node: int) -> None:
+        """Starts a killed node. If all nodes run then, waits until the cluster is healthy."""
+        self._ask(f"start {node:d}")
 
     def client(self, **settings: Any) -> Client:
         """A client of this cluster. It takes the arguments of `Client`, and has longer deadlines by default."""
@@ -112,6 +133,10 @@ class Cluster:
     def stop(self) -> None:
         """Stops all nodes, and waits until they have ended."""
         if self._process.stdin is not None and not self._process.stdin.closed:
+            # Closing is not enough, because forked children hold the pipe, too. Their own `stop` must leave the nodes alone.
+            if os.getpid() == self._owner:
+                with suppress(BrokenPipeError):
+                    os.write(self._process.stdin.fileno(), b"\n")
             self._process.stdin.close()
         self._process.wait()
 
@@ -122,6 +147,12 @@ class Cluster:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self.stop()
+
+
+def _pass_lines(pipe: IO[bytes], into: queue.Queue[bytes]) -> None:
+    for line in pipe:
+        into.put(line)
+    into.put(b"")
 
 
 def _read_all(pipe: IO[bytes], into: list[bytes]) -> None:

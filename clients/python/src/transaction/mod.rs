@@ -7,7 +7,7 @@ mod guests;
 mod task;
 
 use crate::{
-    arguments::{Condition, Range, Seconds, to_bytes},
+    arguments::{Condition, Expiry, Range, Seconds, to_bytes},
     client::{Call, Core, Deadline, Handle, Link},
     errors,
     keyspace::Rows,
@@ -179,13 +179,39 @@ impl Run {
         })
     }
 
-    fn scan(&self, py: Python<'_>, rows: &Rows, range: Range<'_>, limit: Option<usize>) -> PyResult<Py<PyAny>> {
+    fn get_with_expiry(&self, py: Python<'_>, rows: &Rows, key: &Bound<'_, PyAny>) -> PyResult<Py<PyAny>> {
+        let kind = rows.kind;
+        let key = kind.key(key)?;
+        self.read(py, rows, move |transaction, rows| async move {
+            let found = transaction.get_with_expiry(&rows, key).await?;
+            Ok(found.map(|(row, expiry)| (ReadRow(kind, row), (expiry.at_unix_ms, expiry.lease))))
+        })
+    }
+
+    fn get_many(&self, py: Python<'_>, rows: &Rows, keys: &Bound<'_, PyAny>) -> PyResult<Py<PyAny>> {
+        let kind = rows.kind;
+        let keys = rows.keys(keys)?;
+        self.read(py, rows, move |transaction, rows| async move {
+            let found = transaction.get_many(&rows, keys).await?;
+            Ok(found.into_iter().map(|row| row.map(|row| ReadRow(kind, row))).collect::<Vec<_>>())
+        })
+    }
+
+    fn scan(
+        &self,
+        py: Python<'_>,
+        rows: &Rows,
+        range: Range<'_>,
+        limit: Option<usize>,
+        reverse: bool,
+    ) -> PyResult<Py<PyAny>> {
         let kind = rows.kind;
         let range = kind.range(&range)?;
         self.read(py, rows, move |transaction, rows| async move {
-            let found = match limit {
-                Some(limit) => transaction.scan_first(&rows, range, limit).await,
-                None => transaction.scan(&rows, range).await,
+            let limit = limit.unwrap_or(usize::MAX);
+            let found = match reverse {
+                true => transaction.scan_last(&rows, range, limit).await,
+                false => transaction.scan_first(&rows, range, limit).await,
             };
             Ok(ReadRows(kind, found?))
         })
@@ -196,14 +222,20 @@ impl Run {
         rows: &Bound<'_, Rows>,
         key: &Bound<'_, PyAny>,
         value: &Bound<'_, PyAny>,
-        ttl: Option<Seconds>,
+        expiry: Expiry,
     ) -> PyResult<()> {
         let (rows, transaction) = (rows.get(), &self.parts()?.transaction);
         let (keyspace, key, value) = (self.open(key.py(), rows)?, rows.kind.key(key)?, to_bytes(value)?);
-        match ttl {
-            Some(Seconds(ttl)) => transaction.put_for(&keyspace, key, value, ttl),
-            None => transaction.put(&keyspace, key, value),
+        match expiry {
+            Expiry::Never => transaction.put(&keyspace, key, value),
+            Expiry::After(ttl) => transaction.put_for(&keyspace, key, value, ttl),
+            Expiry::With(lease) => transaction.put_with_lease(&keyspace, key, value, &lease),
         }
+        Ok(())
+    }
+
+    fn increment(&self, rows: &Rows, key: &Bound<'_, PyAny>, delta: i64) -> PyResult<()> {
+        self.parts()?.transaction.increment(&self.open(key.py(), rows)?, rows.kind.key(key)?, delta);
         Ok(())
     }
 

@@ -1,8 +1,14 @@
 import { type Calls, type Plan, timeLeft } from '../calls.js';
 import { SNAPSHOT } from '../connection/methods.js';
 import type { RangePlace } from '../connection/table.js';
-import { MeridianError, errorOf } from '../errors.js';
-import { type GetReply, type RangeCheck, RowCheck, type ScanRequest } from '../generated/meridian/v1/kv.js';
+import { MeridianError, conflict } from '../errors.js';
+import {
+  type GetReply,
+  type RangeCheck,
+  RowCheck,
+  type ScanRequest,
+  type TransactReply,
+} from '../generated/meridian/v1/kv.js';
 import type * as types from '../generated/meridian/v1/types.js';
 import { Reading, type Row, randomOwner } from '../reads.js';
 import { type ScanPage, Scanner } from '../scan/scanner.js';
@@ -17,6 +23,7 @@ const CHECKS_PER_READ = 4;
 /** A transaction that does not write pins a snapshot after this many runs have lost in a check. */
 const LOSSES_BEFORE_PIN = 2;
 const SNAPSHOT_MAX_MS = 2000;
+const KEY_SHOWN_MAX = 200;
 /** Below this feature level, a later write can still get a version before the time of a snapshot. */
 const LEVEL_OF_SNAPSHOTS = 3;
 
@@ -45,6 +52,20 @@ export class Experience {
   hasWritten = false;
   /** No snapshot is tried until this many runs have lost in a check. */
   retryPinAt = 0;
+  /** The last row or range that has changed, for people. */
+  changed: string | undefined;
+
+  noteChangedRow({ keyspace, key }: { keyspace: string; key: Buffer }): void {
+    this.changed = `the row ${JSON.stringify(key.toString('utf8', 0, KEY_SHOWN_MAX))} of ${keyspace}`;
+  }
+
+  /** Remembers the first check that has failed. */
+  noteChange({ checks, ranges }: { checks: RowCheck[]; ranges: RangeCheck[] }, reply: TransactReply): void {
+    const row = checks[reply.changedRows[0] ?? checks.length];
+    const range = ranges[reply.changedRanges[0] ?? ranges.length];
+    if (row) this.noteChangedRow(row);
+    else if (range) this.changed = `a range of ${range.keyspace}`;
+  }
 }
 
 export function nameOf(keyspace: string, key: Buffer): RowName {
@@ -59,9 +80,6 @@ const placeOf = ({ keyspace, part }: RangeCheck): RangePlace => ({
   range: part?.range ?? { lower: undefined, upper: undefined },
   edge: 'lower',
 });
-
-export const conflict = (): MeridianError =>
-  errorOf('TRANSACTION_CONFLICT', 'rows have changed since the transaction has read them', { outcome: 'not applied' });
 
 /**
  * What one run has read. All of it held at one moment: a result is proved by its version, or the nodes verify all results,
@@ -83,7 +101,7 @@ export class ReadSet {
   constructor(
     private readonly calls: Calls,
     private readonly plan: Plan,
-    private readonly experience: Experience,
+    readonly experience: Experience,
   ) {
     this.#moment = new Moment(calls.knownLevel);
   }
@@ -157,7 +175,7 @@ export class ReadSet {
 
   #lose(): never {
     this.isConflict = true;
-    throw conflict();
+    throw conflict(this.experience.changed);
   }
 
   /** Returns whether all results are proved. */
@@ -228,6 +246,7 @@ export class ReadSet {
     const { batch } = await this.calls.send(this.plan, { write: { atomic: true, transaction } }, route);
     if (batch!.transaction!.applied) return;
     this.experience.lostChecks++;
+    this.experience.noteChange(transaction, batch!.transaction!);
     this.#lose();
   }
 

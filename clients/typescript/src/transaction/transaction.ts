@@ -1,7 +1,7 @@
 import { setImmediate as nextTurn } from 'node:timers/promises';
 import { type Calls, type Plan, timeLeft } from '../calls.js';
 import type { Owned } from '../connection/identity.js';
-import { MeridianError, cancelled, errorOf } from '../errors.js';
+import { MeridianError, cancelled, conflict, errorOf } from '../errors.js';
 import type { BatchItem, RowCheck, TransactReply } from '../generated/meridian/v1/kv.js';
 import * as types from '../generated/meridian/v1/types.js';
 import type { Keyspace } from '../keyspace.js';
@@ -13,13 +13,14 @@ import { type Session, observe } from '../session.js';
 import { sleep } from '../signals.js';
 import { EXPIRY, type Expiry, itemOf } from '../writes.js';
 import { OpenReads } from './open-reads.js';
-import { Experience, ReadSet, type RowName, checkOf, conflict, nameOf } from './read-set.js';
+import { Experience, ReadSet, type RowName, checkOf, nameOf } from './read-set.js';
 
 /** This many runs give way to another transaction whose turn it is. Later ones try their luck. */
 const RUNS_THAT_YIELD = 2;
 /** A run begins only if it has the time of the last one, or this much. A timeout could leave its outcome unknown. */
 const RUN_MS = 125;
 const UNFINISHED = 'the function of a transaction has returned before its work was done; await each of its reads';
+const MIXED = 'a transaction cannot put or delete a row that it increments, nor read it afterwards; use get and put';
 
 /** A write that waits for the commit. */
 interface Pending extends RowName {
@@ -63,7 +64,7 @@ export class Transaction {
   #joined: { names: Map<string, RowName>; done: Promise<void> } | undefined;
   #state: State = 'running';
   #isChangedAfterReturn = false;
-  /** Set if the function has used an object of another cluster. It must not commit, even if it has caught the error. */
+  /** Set if the function has used an object of another cluster, or misused an increment. Catching does not help. */
   #refusal: MeridianError | undefined;
 
   private constructor(calls: Calls, plan: Plan, experience: Experience) {
@@ -90,12 +91,12 @@ export class Transaction {
       t.#state = 'discarded';
       experience.hasWritten ||= t.#writes.size > 0;
       const pause = Math.random() * 2 ** Math.min(run - 1, 6);
-      if (timeLeft(plan) <= pause + Math.min(RUN_MS, performance.now() - began)) throw conflict();
+      if (timeLeft(plan) <= pause + Math.min(RUN_MS, performance.now() - began)) throw conflict(experience.changed);
       if (!(await sleep(pause, plan.signal))) throw new MeridianError(cancelled(plan.signal)).with('not applied');
     }
   }
 
-  /** Reads a row. One that this transaction has written has the version 0. */
+  /** Reads a row. One that this transaction has written has the version 0, and no expiry yet. */
   get(keyspace: Keyspace, key: Key): Promise<Row | undefined> {
     return this.#read(() => this.#getMany(this.#ownName(keyspace), [key]).then(([row]) => row));
   }
@@ -128,6 +129,20 @@ export class Transaction {
   }
 
   /**
+   * Adds to a counter when the transaction ends. It reads nothing, so concurrent increments cause no conflict. The
+   * transaction fails with `INVALID_FIELD` if it also puts or deletes the row, or reads it afterwards.
+   */
+  increment(keyspace: Keyspace, key: Key, by: bigint | number = 1n): void {
+    const name = nameOf(this.#ownName(keyspace), keyOf(key));
+    const item = itemOf({ increment: key, by });
+    const sum = item.increment!.delta + (this.#writes.get(name.id)?.item.increment?.delta ?? 0n);
+    if (BigInt.asIntN(64, sum) !== sum)
+      this.#refuse('NUMBER_OVERFLOW', 'the increments of a row add up to more than 64 bits');
+    item.increment!.delta = sum;
+    this.#write(name, item);
+  }
+
+  /**
    * Lets the transaction end only if a row has this version, or with 0, if it is absent. Otherwise the error is
    * `REQUIREMENT_FAILED`, and the function does not run again.
    */
@@ -141,6 +156,11 @@ export class Transaction {
   /** Lets the transaction end only if the lock is still held. So a holder that was paused changes nothing. */
   require(lock: Lock): void {
     this.requireVersion(lock.keyspace, lock.key, lock.version);
+  }
+
+  #refuse(kind: string, message: string): never {
+    this.#refusal = errorOf(kind, message, { outcome: 'not applied' });
+    throw this.#refusal;
   }
 
   #checkOwner(what: string, owned: Owned | undefined): void {
@@ -169,6 +189,8 @@ export class Transaction {
 
   #write(name: RowName, item: BatchItem): void {
     this.#noteChange();
+    const earlier = this.#writes.get(name.id)?.item;
+    if (earlier && Boolean(earlier.increment) !== Boolean(item.increment)) this.#refuse('INVALID_FIELD', MIXED);
     this.#writes.set(name.id, { ...name, item });
   }
 
@@ -194,6 +216,7 @@ export class Transaction {
   #getMany(keyspace: string, keys: readonly Key[]): Promise<(Row | undefined)[]> {
     const names = keys.map((key) => nameOf(keyspace, keyOf(key)));
     const writes = names.map(({ id }) => this.#writes.get(id));
+    if (writes.some((write) => write?.item.increment)) this.#refuse('INVALID_FIELD', MIXED);
     const joined = (this.#joined ??= this.#joinGets());
     for (const name of names) if (!this.#writes.has(name.id)) joined.names.set(name.id, name);
     return joined.done.then(() =>
@@ -218,6 +241,7 @@ export class Transaction {
     const writes = [...this.#writes.values()].filter(
       (write) => write.keyspace === keyspace && contains(request.range!, write.key),
     );
+    if (writes.some(({ item }) => item.increment)) this.#refuse('INVALID_FIELD', MIXED);
     // Each deletion can hide one row.
     if (limit) request.limit = BigInt(limit + writes.filter(({ item }) => item.delete).length);
     return this.#enqueue(async () => {
@@ -264,7 +288,9 @@ export class Transaction {
   async #commit(yields: boolean): Promise<TransactReply | undefined> {
     if (this.#refusal) throw this.#refusal;
     const reads = this.#reads;
-    reads.isConflict = yields && [...this.#writes.keys()].some((id) => reads.rows.get(id)?.isTaken);
+    const taken = yields && [...this.#writes.values()].find(({ id }) => reads.rows.get(id)?.isTaken);
+    if (taken) reads.experience.noteChangedRow(taken);
+    reads.isConflict = Boolean(taken);
     if (reads.isConflict || this.#writes.size + this.#required.length === 0) return undefined;
     const reply = await this.#sendCommit();
     if (reply.changedRows.some((index) => index < this.#required.length)) {
@@ -283,6 +309,7 @@ export class Transaction {
       ? this.#calls.write(this.#plan, (session) => ({ write: { ...request, session } }), lowest)
       : this.#calls.send(this.#plan, { write: request }).catch(failUnapplied));
     this.#calls.dialer.see(batch!.transaction!.version);
+    this.#reads.experience.noteChange(transaction, batch!.transaction!);
     return batch!.transaction!;
   }
 }

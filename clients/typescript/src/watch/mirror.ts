@@ -1,4 +1,5 @@
-import { type Calls, timeLeft } from '../calls.js';
+import { type Calls, type Plan, timeLeft } from '../calls.js';
+import { uptimeMs } from '../connection/uptime.js';
 import { MeridianError, cancelled, errorOf } from '../errors.js';
 import type { Trace } from '../hooks.js';
 import { log } from '../log.js';
@@ -12,6 +13,9 @@ import { Watch } from './watch.js';
 
 /** After an error, mirrors read their rows again within this time, so that not all programs do so at once. */
 const RELOAD_MS = 2000;
+/** A wait for a version reads the keys of the range after this time, which grows with the copy. It doubles each time. */
+const COMPARE_AFTER_MS = 100;
+const COMPARE_AFTER_MS_PER_ROW = 0.001;
 
 /**
  * A copy of some rows in memory that stays up to date. It always has the rows of one moment, with each transaction whole
@@ -25,6 +29,8 @@ export class Mirror implements Disposable {
   readonly #listeners = new Set<() => void>();
   #rows = new Map<string, Row>();
   #version = 0n;
+  /** The changes up to this version cancel each other, and a wait has returned for that reason. So none may be shown. */
+  #skipsUntil = 0n;
   #error: MeridianError | undefined;
   /** The watch that began with the last load, and the time of that load. */
   #watch: Watch | undefined;
@@ -69,11 +75,11 @@ export class Mirror implements Disposable {
   }
 
   /**
-   * The time since the cluster last confirmed the copy. It does so at least every 10 seconds, also without changes. So a
-   * higher age means that the copy may be stale.
+   * The time since the cluster last confirmed the copy. It does so about every 10 seconds, also without changes. So a
+   * much higher age means that the copy may be stale.
    */
   get ageMs(): number {
-    return performance.now() - Math.max(this.#loadedAt, this.#watch!.progressedAt);
+    return uptimeMs() - Math.max(this.#loadedAt, this.#watch!.progressedAt);
   }
 
   /**
@@ -90,16 +96,27 @@ export class Mirror implements Disposable {
     return () => this.#listeners.delete(listener);
   }
 
-  /** Waits until the copy has the write with this version, which must have changed one of its rows. */
+  /**
+   * Waits until the copy has the write with this version. If that has changed no row of the copy, the wait ends after a scan
+   * of the keys has shown so.
+   */
   async waitFor(version: bigint, options: CallOptions = {}): Promise<void> {
     check(options, CALL);
     checkValue('version', version, VERSION);
     if (this.#version >= version) return;
     let stop = (): void => {};
     const reached = new Promise<void>((resolve) => (stop = this.onChange(() => this.#version >= version && resolve())));
-    await within(reached, timeLeft(this.#calls.plan(options)), options.signal, this.#life.signal);
+    const waiting = controllerOf(options.signal, this.#life.signal);
+    const plan = this.#calls.plan({ ...options, signal: waiting.signal });
+    const isSame = await within(
+      Promise.race([reached, this.#untilSameAt(version, plan)]),
+      timeLeft(plan),
+      waiting.signal,
+    );
+    waiting.abort();
     stop();
-    if (this.#version >= version) return;
+
+    if (isSame || this.#version >= version) return;
     if (options.signal?.aborted || this.#life.signal.aborted) throw new MeridianError(cancelled(options.signal));
     throw errorOf('DEADLINE_EXCEEDED', `the mirror has not got the write with version ${version} in time`);
   }
@@ -112,8 +129,36 @@ export class Mirror implements Disposable {
     this.close();
   }
 
+  /** False if the wait has ended before. */
+  async #untilSameAt(version: bigint, plan: Plan): Promise<boolean> {
+    const firstMs = COMPARE_AFTER_MS + COMPARE_AFTER_MS_PER_ROW * this.#rows.size;
+    for (let pauseMs = firstMs; await sleep(pauseMs, plan.signal); pauseMs *= 2) {
+      // After an error, the watch may still bring the version.
+      if (await this.#skipTo(version, plan).catch(() => false)) return true;
+    }
+    return false;
+  }
+
+  /** Succeeds if the range had the rows of the copy at a later version: none is newer, and none is missing. */
+  async #skipTo(at: bigint, plan: Plan): Promise<boolean> {
+    const copiedAt = this.#version;
+    let missing = this.#rows.size;
+    const reading = new Reading(this.#calls, this.#keyspace, { at });
+    const scanner = new Scanner(reading, scanOf({ ...this.#source, keysOnly: true }));
+    do {
+      const { rows } = await scanner.next(plan);
+      if (rows.some(({ version }) => version > copiedAt)) return false;
+      missing -= rows.length;
+    } while (scanner.hasMore);
+
+    // After an error, the rows are being read again, possibly at an earlier version.
+    if (missing !== 0 || this.#version !== copiedAt || this.#error) return false;
+    if (at > this.#skipsUntil) this.#skipsUntil = at;
+    return true;
+  }
+
   #moveTo(version: bigint): void {
-    this.#version = version;
+    this.#version = version > this.#skipsUntil ? version : this.#skipsUntil;
     this.#error = undefined;
     // An exception of a listener must not stop the mirror.
     this.#listeners.forEach(queueMicrotask);
@@ -138,8 +183,9 @@ export class Mirror implements Disposable {
       pages.close();
     }
     this.#rows = rows;
+    this.#skipsUntil = 0n;
     this.#watch = watch;
-    this.#loadedAt = performance.now();
+    this.#loadedAt = uptimeMs();
     this.#moveTo(watch.resolved);
     return watch;
   }
@@ -150,6 +196,7 @@ export class Mirror implements Disposable {
         using watch = first ?? (await this.#load());
         for (first = undefined; ; this.#moveTo(watch.resolved)) {
           for (const event of await watch.next()) {
+            if (event.version <= this.#skipsUntil) continue;
             if (event.removed) this.#rows.delete(event.key.toString('latin1'));
             else this.#rows.set(event.key.toString('latin1'), event);
           }

@@ -1,6 +1,7 @@
 import { type Calls, type Plan, timeLeft } from '../calls.js';
 import { WATCH_ROWS } from '../connection/methods.js';
 import { ReplyStream } from '../connection/stream.js';
+import { uptimeMs } from '../connection/uptime.js';
 import { Failure, MeridianError, cancelled } from '../errors.js';
 import { type RowChange, type WatchRowsReply, WatchRowsRequest } from '../generated/meridian/v1/kv.js';
 import { CALL, type CallOptions, FLAG, HEX, type Rules } from '../options.js';
@@ -15,7 +16,7 @@ const REOPEN_MS = 50;
 /** What to watch. The timeout limits only the beginning. */
 export interface WatchOptions extends Range, CallOptions {
   /** Continues after this token, which may come from a program in another language. The options must be the same. */
-  token?: string;
+  token?: string | undefined;
   /** Returns the changes of all partitions in the order of their versions, and never a part of a transaction. */
   ordered?: boolean;
   /** Asks for {@link WatchEvent.previous}. */
@@ -70,7 +71,7 @@ export class Watch implements AsyncIterable<WatchEvent>, Disposable {
   #rest: WatchEvent[] = [];
   /** @internal In an ordered watch: the last reply ends with this version. */
   resolved = 0n;
-  /** @internal When the last whole reply arrived that was progress, by `performance.now()`. */
+  /** @internal When the last whole reply arrived that was progress, by `uptimeMs()`. */
   progressedAt = 0;
 
   private constructor(calls: Calls, keyspace: string, options: WatchOptions) {
@@ -170,7 +171,7 @@ export class Watch implements AsyncIterable<WatchEvent>, Disposable {
       if (isFirst && reply.changes.length === 0) continue;
       patience.noteProgress();
       plan.last = undefined;
-      if (!reply.more) this.progressedAt = performance.now();
+      if (!reply.more) this.progressedAt = uptimeMs();
     }
   }
 

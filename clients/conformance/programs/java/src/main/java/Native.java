@@ -1,4 +1,6 @@
+import com.google.protobuf.ByteString;
 import io.meridian.client.Keyspace;
+import io.meridian.client.KeyspaceSettings;
 import io.meridian.client.Lock;
 import io.meridian.client.Meridian;
 import io.meridian.client.MeridianException;
@@ -70,9 +72,48 @@ public final class Native {
             aCodecNamesTheKey(rows);
             onlyScansSkipRows(cluster.client(), rows);
             scannedRowsAreWhole(cluster.client(), rows);
+            aScannedKeyNamesItsRow(cluster.client(), rows);
+            aMirrorWaitsForItsNextChange(rows);
+            integersHaveALimit(cluster.client());
             hooksThatThrowHarmNoCall(cluster);
             aSourceOfTokensIsCalledAgain(cluster);
         }
+    }
+
+    private static void aScannedKeyNamesItsRow(Meridian client, Keyspace<String> rows) {
+        for (String end : List.of("fe", "ff", "c3a4", "c3a4ff", "f09f9280")) {
+            client.byteKeyspace(rows.name())
+                    .put(ByteString.copyFromUtf8("binary/").concat(ByteString.fromHex(end)), "");
+        }
+        expect(
+                5L,
+                rows.scan(Range.prefix("binary/"))
+                        .filter(row -> rows.delete(row.key()).existed())
+                        .count());
+    }
+
+    private static void aMirrorWaitsForItsNextChange(Keyspace<String> rows) {
+        try (var mirror = rows.mirror(Range.prefix("next/"))) {
+            long next = mirror.version() + 1;
+            CompletableFuture.delayedExecutor(1, TimeUnit.SECONDS).execute(() -> rows.put("next/a", ""));
+            mirror.waitFor(next);
+            expect(1, mirror.rows().size());
+        }
+    }
+
+    private static void integersHaveALimit(Meridian client) {
+        client.createKeyspace("numbers", KeyspaceSettings.defaults().integerKeys());
+        expect(true, client.integerKeyspace("numbers").put(Long.MIN_VALUE, "").applied());
+        client.createKeyspace("digits", KeyspaceSettings.defaults().integerKeysBelow(10));
+        var digits = client.integerKeyspace("digits");
+        var refusal = thrownBy(MeridianException.class, () -> digits.put(10L, ""));
+        expect(false, refusal.isRetryable());
+
+        var lock = digits.lock(9L, HOUR);
+        expect(1L, digits.count(Range.between(9L, 10L)));
+        expect(0L, digits.count(Range.between(0L, 9L)));
+        expect(true, lock.releaseAsync().join());
+        expect(false, lock.release());
     }
 
     private static void scannedRowsAreWhole(Meridian client, Keyspace<String> rows) {

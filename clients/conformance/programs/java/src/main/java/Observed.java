@@ -13,7 +13,7 @@ final class Observed implements CallHook {
 
     private static final int KEPT = 1000;
 
-    record Call(String op, String keyspace, String kind, int attempts, String address) {}
+    record Call(String op, String keyspace, String kind, String message, int attempts, String address) {}
 
     record Event(String event, String address) {}
 
@@ -31,7 +31,15 @@ final class Observed implements CallHook {
 
             @Override
             public void onEnd(End end) {
-                add(calls, new Call(operation, keyspace, end.kind(), end.attempts(), end.address()));
+                add(
+                        calls,
+                        new Call(
+                                operation,
+                                keyspace,
+                                end.kind(),
+                                end.error().toString(),
+                                end.attempts(),
+                                end.address()));
             }
         };
     }

@@ -52,15 +52,15 @@ import java.util.stream.Stream;
 /** The Java program of the conformance suite. clients/conformance/README.md describes its operations. */
 public final class Program {
     private static final class Request {
-        int id, request, size, limit, repeat, replicas, partitions, offset, holdAt;
+        int id, request, size, limit, repeat, replicas, partitions, offset, holdAt, node;
         long timeoutMs, ttlMs, stalenessMs, at, ifVersion, delta, busyMs;
         String op, keyspace, name, session, lease, level, token, key, value, prefix, ifValue;
-        String tokenFile, caFile, caPem, clusterId, traceparent, owner;
+        String tokenFile, caFile, caPem, tlsName, clusterId, traceparent, owner;
         String from, after, to, through, delimiter;
         String client = "";
         boolean ifAbsent, ifPresent, atomic, reverse, ordered, weaker, keysOnly;
         boolean tokenCallback, oneConnection, hashed, returnPrevious, sizes, previous, always, caught, pooled;
-        List<String> addresses, numbers, keys, splitAt;
+        List<String> addresses, numbers, keys, splitAt, parts;
         JsonElement json;
         List<Request> steps;
     }
@@ -91,6 +91,10 @@ public final class Program {
 
     private static String text(Optional<Row<ByteString>> row) {
         return row.map(one -> one.value().toString(ISO_8859_1)).orElse(null);
+    }
+
+    private static String expiry(Optional<Row<ByteString>> row) {
+        return "" + row.flatMap(Row::expires).map(Instant::toEpochMilli).orElse(0L);
     }
 
     private static List<String> pair(Row<ByteString> row, boolean isRemoved) {
@@ -206,8 +210,12 @@ public final class Program {
     private static void step(Transaction t, Keyspace<ByteString> rows, Request s, List<Object> seen) {
         switch (s.op) {
             case "get" -> seen.add(text(t.get(rows, bytes(s.key))));
-            case "getMany" ->
-                t.getMany(rows, s.keys.stream().map(Program::bytes).toList());
+            case "getMany" -> {
+                var found = t.getMany(rows, s.keys.stream().map(Program::bytes).toList());
+                seen.add(found.stream().map(Program::text).toList());
+            }
+            case "expires" -> seen.add(expiry(t.get(rows, bytes(s.key))));
+            case "increment" -> t.increment(rows, bytes(s.key), s.delta);
             case "gets" -> seen.add(sum(t, rows, s));
             // A ByteString cannot be changed.
             case "spoil" -> t.get(rows, bytes(s.key));
@@ -298,6 +306,7 @@ public final class Program {
             builder.tokenFile(Path.of(r.tokenFile));
         }
         Optional.ofNullable(r.caFile).map(Path::of).ifPresent(builder::caFile);
+        Optional.ofNullable(r.tlsName).ifPresent(builder::tlsName);
         Optional.ofNullable(r.clusterId).ifPresent(builder::clusterId);
         close(r.client);
         CLIENTS.put(r.client, builder.connect());
@@ -311,7 +320,12 @@ public final class Program {
             case "cancel" -> Program.<Future<?>>named(r.request).cancel(true);
             case "occupy" -> occupy(keyspace(r), r.busyMs);
             default -> {
-                return runCall(CLIENTS.get(r.client), keyspace(r), r);
+                return switch (r.op) {
+                    case "key" -> Local.keyOf(r.parts);
+                    case "parts" -> Local.partsOf(bytes(r.key));
+                    case "testCluster" -> Local.useTestCluster(r.name, r.node);
+                    default -> runCall(CLIENTS.get(r.client), keyspace(r), r);
+                };
             }
         }
         return null;
@@ -370,12 +384,7 @@ public final class Program {
             case "deleteRange" -> rows.deleteRange(range(r));
             case "createKeyspace" -> client.createKeyspace(r.name, settings(r));
             case "keyspaces" -> client.keyspaces();
-            case "expires" ->
-                ""
-                        + rows.get(bytes(r.key))
-                                .flatMap(Row::expires)
-                                .map(Instant::toEpochMilli)
-                                .orElse(0L);
+            case "expires" -> expiry(rows.get(bytes(r.key)));
             case "putJson" -> {
                 rows.put(bytes(r.key), r.json == null ? JsonNull.INSTANCE : r.json, JSON_VALUES);
                 yield null;

@@ -8,6 +8,7 @@ import io.meridian.client.internal.Link;
 import io.meridian.client.internal.Plan;
 import io.meridian.client.internal.routing.Pauses;
 import io.meridian.client.internal.threads.Threads;
+import io.meridian.client.internal.threads.Uptime;
 import io.meridian.v1.KvGrpc;
 import io.meridian.v1.LeaseReply;
 import io.meridian.v1.LeaseRequest;
@@ -25,6 +26,8 @@ public final class Lease implements AutoCloseable {
     private static final long ATTEMPT_FIRST = Duration.ofSeconds(1).toNanos();
     /** The limit of an attempt doubles after each timeout, at most this often. */
     private static final int DOUBLINGS_MAX = 10;
+    /** Timers stand still while the machine is suspended, so a lease reads its clock this often. */
+    private static final long CHECK_EVERY = Duration.ofSeconds(1).toNanos();
 
     private final CompletableFuture<MeridianException> life;
     /** Only serves to cancel renewals and their pauses. */
@@ -33,7 +36,7 @@ public final class Lease implements AutoCloseable {
     private final Calls calls;
     private final long ttl;
     private final long id;
-    /** The lease is sure to last until then, by {@link System#nanoTime}. */
+    /** The lease is sure to last until then, by {@link Uptime}. */
     private volatile long until;
 
     private Lease(Calls calls, long id, long ttl, long asked) {
@@ -49,7 +52,7 @@ public final class Lease implements AutoCloseable {
     static CompletableFuture<Lease> grant(Calls calls, Plan plan, Duration ttl) {
         var request = LeaseRequest.newBuilder().setTtlMs(Write.millis(ttl)).build();
         return calls.retry(plan, link -> {
-            long asked = System.nanoTime();
+            long asked = Uptime.nanos();
             return link.unary(KvGrpc.getLeaseMethod(), request, plan)
                     .thenApply(reply -> new Lease(calls, reply.getId(), ttl.toNanos(), asked));
         });
@@ -60,11 +63,15 @@ public final class Lease implements AutoCloseable {
     }
 
     private long left() {
-        return until - System.nanoTime();
+        return until - Uptime.nanos();
     }
 
     private void renewLater() {
-        calls.pause(renewals, left() - ttl / 3 * 2).thenRun(this::renew);
+        if (calls.isCancelled(renewals)) {
+            return;
+        }
+        long due = left() - ttl / 3 * 2;
+        calls.pause(renewals, Math.min(due, CHECK_EVERY)).thenRun(due > CHECK_EVERY ? this::renewLater : this::renew);
     }
 
     /** Tries again after any error, until the time of the lease is over. */
@@ -88,7 +95,7 @@ public final class Lease implements AutoCloseable {
     private CompletableFuture<LeaseReply> attempt(Link link, Plan plan, AtomicInteger timeouts) {
         long limit = (ATTEMPT_FIRST + 3 * link.roundTrip()) << Math.min(timeouts.get(), DOUBLINGS_MAX);
         Plan step = plan.step(Duration.ofNanos(Math.min(limit, plan.left())));
-        long asked = System.nanoTime();
+        long asked = Uptime.nanos();
         return link.unary(
                         KvGrpc.getLeaseMethod(),
                         LeaseRequest.newBuilder().setId(id).build(),

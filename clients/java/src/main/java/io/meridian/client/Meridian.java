@@ -10,6 +10,7 @@ import io.meridian.client.internal.Hooks;
 import io.meridian.client.internal.Identity;
 import io.meridian.client.internal.Nodes;
 import io.meridian.client.internal.Plan;
+import io.meridian.client.internal.routing.TextKeys;
 import io.meridian.client.internal.security.Security;
 import io.meridian.client.internal.security.Tokens;
 import io.meridian.client.internal.threads.Threads;
@@ -225,9 +226,12 @@ public final class Meridian implements AutoCloseable {
         return plan.await(() -> calls.nodes.hooks.observe(operation, keyspace, plan, () -> call.apply(plan)));
     }
 
-    /** Returns the rows of a keyspace, with keys as UTF-8 text. It sends no request. */
+    /**
+     * Returns the rows of a keyspace, with keys as UTF-8 text. It sends no request. A key that is not valid UTF-8 comes with
+     * lone surrogates for its bytes, and still names its row.
+     */
     public Keyspace<String> keyspace(String name) {
-        return keyspace(name, ByteString::toStringUtf8);
+        return keyspace(name, TextKeys::decode);
     }
 
     /** Returns the rows of a keyspace, with any bytes as keys. */
@@ -246,6 +250,9 @@ public final class Meridian implements AutoCloseable {
     }
 
     private <K> Keyspace<K> keyspace(String name, Function<ByteString, K> keys) {
+        if (name.isEmpty()) {
+            Hooks.warnOnce("an empty name opens the keyspace default; if you mean that, name it");
+        }
         return new Keyspace<>(new Rows<>(calls, name.isEmpty() ? "default" : name, keys, null, calls.timeout));
     }
 

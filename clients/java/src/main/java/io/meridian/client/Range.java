@@ -1,7 +1,9 @@
 package io.meridian.client;
 
 import com.google.protobuf.ByteString;
+import io.meridian.client.internal.Hooks;
 import io.meridian.client.internal.routing.Bounds;
+import io.meridian.client.internal.routing.TextKeys;
 import io.meridian.v1.KeyRange;
 import io.meridian.v1.Order;
 import io.meridian.v1.ScanRequest;
@@ -40,22 +42,27 @@ public final class Range<K> {
 
     /** One key. */
     public static <K> Range<K> only(K key) {
-        return from(key).through(key);
+        KeyRange lower = Bounds.above(KeyRange.getDefaultInstance(), encode(key), true);
+        return Range.<K>all().with(lower).through(key);
     }
 
-    /** The keys that begin with this text or these bytes. */
+    /** The keys that begin with this text or these bytes. An empty prefix has all keys, and logs a warning. */
     public static <K> Range<K> prefix(K prefix) {
-        return new Range<>(ScanRequest.newBuilder().setPrefix(encode(prefix)));
+        ByteString bytes = encode(prefix);
+        if (bytes.isEmpty()) {
+            Hooks.warnOnce("an empty prefix matches all keys; if you mean that, use Range.all()");
+        }
+        return new Range<>(ScanRequest.newBuilder().setPrefix(bytes));
     }
 
     /** Keeps this key and the higher ones. */
     public Range<K> startingAt(K key) {
-        return with(Bounds.above(given.getRange(), encode(key), true));
+        return above(encode(key), true);
     }
 
     /** Keeps the keys that are higher than this one. */
     public Range<K> after(K key) {
-        return with(Bounds.above(given.getRange(), encode(key), false));
+        return above(encode(key), false);
     }
 
     /** Keeps the keys that are lower than this one. */
@@ -66,6 +73,13 @@ public final class Range<K> {
     /** Keeps this key and the lower ones. */
     public Range<K> through(K key) {
         return with(Bounds.below(given.getRange(), encode(key), true));
+    }
+
+    private Range<K> above(ByteString key, boolean isInclusive) {
+        if (key.isEmpty()) {
+            Hooks.warnOnce("an empty lower bound leaves the range open; if you mean that, leave it out");
+        }
+        return with(Bounds.above(given.getRange(), key, isInclusive));
     }
 
     private Range<K> with(KeyRange bounds) {
@@ -139,7 +153,7 @@ public final class Range<K> {
 
     static ByteString encode(Object key) {
         if (key instanceof String text) {
-            return ByteString.copyFromUtf8(text);
+            return TextKeys.encode(text);
         } else if (key instanceof Long number) {
             return ByteString.copyFrom(
                     ByteBuffer.allocate(Long.BYTES).putLong(number).flip());

@@ -39,7 +39,7 @@ public final class Session {
         join(ByteString.fromHex(token));
     }
 
-    /** What the session has seen, in hexadecimal. It has 50 digits for each partition. */
+    /** What the session has seen, in hexadecimal. It grows by up to 100 digits for each partition. */
     public String token() {
         return HexFormat.of().formatHex(encode().toByteArray());
     }

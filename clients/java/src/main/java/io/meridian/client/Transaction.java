@@ -1,6 +1,7 @@
 package io.meridian.client;
 
 import com.google.protobuf.ByteString;
+import com.google.protobuf.TextFormat;
 import io.meridian.client.MeridianException.Outcome;
 import io.meridian.client.internal.Calls;
 import io.meridian.client.internal.Errors;
@@ -66,6 +67,8 @@ public final class Transaction {
     /** Another run needs as much time as the last one took, but no more than this. */
     private static final long RUN_RESERVE_MAX = Duration.ofMillis(125).toNanos();
 
+    private static final int KEY_SHOWN_MAX = 200;
+
     private static final Comparator<Place> ORDER =
             Comparator.comparing(Place::keyspace).thenComparing(Place::key, Range.ORDER);
 
@@ -79,6 +82,25 @@ public final class Transaction {
 
         boolean hasWritten;
         boolean avoidsSnapshots;
+        /** The last row or range that has changed, for people. */
+        String changed = "a row";
+
+        void noteChange(String keyspace, ByteString key) {
+            ByteString shown = key.substring(0, Math.min(key.size(), KEY_SHOWN_MAX));
+            changed = "the row \"" + TextFormat.escapeBytes(shown) + "\" of " + keyspace;
+        }
+
+        /** Returns whether all checks have held. If not, remembers the first that has failed. */
+        boolean hasHeld(TransactRequest request, TransactReply reply) {
+            if (reply.getChangedRowsCount() > 0) {
+                RowCheck check = request.getChecks(reply.getChangedRows(0));
+                noteChange(check.getKeyspace(), check.getKey());
+            } else if (reply.getChangedRangesCount() > 0) {
+                changed = "a range of "
+                        + request.getRanges(reply.getChangedRanges(0)).getKeyspace();
+            }
+            return reply.getApplied();
+        }
     }
 
     private final Calls calls;
@@ -137,7 +159,7 @@ public final class Transaction {
             long pause = ThreadLocalRandom.current().nextLong(1_000_000L << Math.min(run - 1, 6));
             // A run that the deadline interrupts could end with an unknown outcome.
             if (plan.left() <= pause + Math.min(RUN_RESERVE_MAX, System.nanoTime() - began)) {
-                throw conflict();
+                throw Errors.conflict(past.changed);
             }
             if (!Transactions.awaitCluster(() -> Threads.sleep(pause, new CompletableFuture<>()))
                     || plan.isCancelled()) {
@@ -162,13 +184,7 @@ public final class Transaction {
         }
     }
 
-    private static MeridianException conflict() {
-        return Errors.with(
-                Errors.of("TRANSACTION_CONFLICT", "rows have changed since the transaction has read them"),
-                Outcome.NOT_APPLIED);
-    }
-
-    /** Reads a row. One that this transaction has written has the version 0. */
+    /** Reads a row. One that this transaction has written has the version 0, and no expiry yet. */
     public <K> Optional<Row<K>> get(Keyspace<K> keyspace, K key) {
         return getMany(keyspace, List.of(key)).get(0);
     }
@@ -279,19 +295,58 @@ public final class Transaction {
         write(keyspace, Write.delete(key));
     }
 
-    /** Makes a put or a delete when the transaction ends. It can have a TTL or a lease, but no condition. */
+    /**
+     * Adds to a counter when the transaction ends. It reads nothing, so concurrent increments cause no conflict. The
+     * transaction fails with {@code INVALID_FIELD} if it also puts or deletes the row, or reads it afterwards.
+     */
+    public <K> void increment(Keyspace<K> keyspace, K key, long delta) {
+        write(keyspace, Write.increment(key, delta));
+    }
+
+    /** Makes a put, a delete or an increment when the transaction ends. A put can have a TTL or a lease. */
     public <K> void write(Keyspace<K> keyspace, Write<K> write) {
         checkUsable(keyspace);
         if (write.leaseCluster != null) {
             checkCluster("the lease", write.leaseCluster);
         }
         if (write.hasCondition()
-                || write.item.hasIncrement()
+                || write.isIncrementWithTtl()
                 || write.item.getPut().getTouch()) {
-            throw new IllegalArgumentException("a transaction takes only puts and deletes without conditions");
+            throw new IllegalArgumentException(
+                    "a transaction takes no condition, no touch, and no increment with a TTL");
         }
-        writes.put(new Place(keyspace.name(), write.key), write.item);
+        writes.merge(new Place(keyspace.name(), write.key), write.item, this::combine);
         past.hasWritten = true;
+    }
+
+    private BatchItem combine(BatchItem earlier, BatchItem later) {
+        if (earlier.hasIncrement() != later.hasIncrement()) {
+            throw refuseMixedIncrement();
+        } else if (!later.hasIncrement()) {
+            return later;
+        }
+
+        try {
+            long sum = Math.addExact(
+                    earlier.getIncrement().getDelta(), later.getIncrement().getDelta());
+            return Write.increment(later.getIncrement().getKey(), sum).item;
+        } catch (ArithmeticException overflow) {
+            throw refuse(Errors.of("NUMBER_OVERFLOW", "the increments of a row add up to more than 64 bits"));
+        }
+    }
+
+    private MeridianException refuseMixedIncrement() {
+        return refuse(
+                Errors.invalid(
+                        "key",
+                        "a transaction cannot put or delete a row that it increments, nor read it afterwards; use get and put"));
+    }
+
+    /** Ends the run, whatever the function does with the error. */
+    private MeridianException refuse(MeridianException error) {
+        checkNoFailure();
+        failure = Errors.with(error, Outcome.NOT_APPLIED);
+        return failure;
     }
 
     /**
@@ -332,9 +387,7 @@ public final class Transaction {
     private void checkCluster(String object, Identity owner) {
         Identity own = calls.nodes.identity;
         if (own.differsFrom(owner)) {
-            checkNoFailure();
-            failure = Errors.with(own.refusal(object, owner), Outcome.NOT_APPLIED);
-            throw failure;
+            throw refuse(own.refusal(object, owner));
         }
     }
 
@@ -344,7 +397,10 @@ public final class Transaction {
         }
     }
 
-    private static Optional<io.meridian.v1.Row> rowOf(BatchItem item) {
+    private Optional<io.meridian.v1.Row> rowOf(BatchItem item) {
+        if (item.hasIncrement()) {
+            throw refuseMixedIncrement();
+        }
         var row = io.meridian.v1.Row.newBuilder()
                 .setKey(item.getPut().getKey())
                 .setValue(item.getPut().getValue());
@@ -363,7 +419,7 @@ public final class Transaction {
             return Transactions.awaitCluster(() -> plan.await(call));
         } catch (MeridianException error) {
             isConflict = pinned != 0 && error.kind().equals("HISTORY_COMPACTED");
-            failure = isConflict ? conflict() : Errors.with(error, Outcome.NOT_APPLIED);
+            failure = isConflict ? Errors.conflict(past.changed) : Errors.with(error, Outcome.NOT_APPLIED);
             throw failure;
         }
     }
@@ -443,14 +499,13 @@ public final class Transaction {
                 .setAtomic(true)
                 .setTransaction(reads.addChecks(TransactRequest.newBuilder(), pinned != 0, leftOut));
         var request = Request.newBuilder().setWrite(batch);
-        if (lacksChecks
-                || !await(() -> calls.verify(plan, request))
-                        .getBatch()
-                        .getTransaction()
-                        .getApplied()) {
+        TransactReply reply = lacksChecks
+                ? TransactReply.getDefaultInstance()
+                : await(() -> calls.verify(plan, request)).getBatch().getTransaction();
+        if (!past.hasHeld(batch.getTransaction(), reply)) {
             past.losses++;
             isConflict = true;
-            failure = conflict();
+            failure = Errors.conflict(past.changed);
             throw failure;
         }
     }
@@ -480,20 +535,24 @@ public final class Transaction {
             past.avoidsSnapshots = true;
             return false;
         }
-        if (yields && taken.stream().anyMatch(writes::containsKey)) {
-            return false;
+        for (Place at : taken) {
+            if (yields && writes.containsKey(at)) {
+                past.noteChange(at.keyspace(), at.key());
+                return false;
+            }
         }
         var transaction = TransactRequest.newBuilder().addAllChecks(required);
         writes.forEach((at, item) -> transaction.addWrites(
                 KeyedItem.newBuilder().setKeyspace(at.keyspace()).setItem(item)));
         reads.addChecks(transaction, false, null);
-        TransactReply reply = send(transaction.build()).getBatch().getTransaction();
+        TransactRequest request = transaction.build();
+        TransactReply reply = send(request).getBatch().getTransaction();
         if (reply.getChangedRowsList().stream().anyMatch(index -> index < required.size())) {
             throw Errors.with(
                     Errors.of("REQUIREMENT_FAILED", "a required row or lock has changed"), Outcome.NOT_APPLIED);
         }
         Session.observe(calls, session, reply.getInfo().getSessionToken());
         calls.nodes.see(reply.getVersion());
-        return reply.getApplied();
+        return past.hasHeld(request, reply);
     }
 }

@@ -73,7 +73,7 @@ public final class Write<K> {
                                 IncrementRequest.newBuilder().setKey(bytes).setDelta(delta)));
     }
 
-    /** Gives a row a new TTL or lease, and keeps its value and version. With neither, the row stays for good. */
+    /** Gives a row a new TTL or lease, and keeps its value and version. It needs one of them: only a put makes a row stay. */
     public static <K> Write<K> touch(K key) {
         return put(key, "").changePut(put -> put.setTouch(true));
     }

@@ -64,6 +64,12 @@ public final class Errors {
         return of("CANCELLED", "the call was cancelled, or the client is closed");
     }
 
+    public static MeridianException conflict(String changed) {
+        return with(
+                of("TRANSACTION_CONFLICT", changed + " has changed since the transaction has read it"),
+                Outcome.NOT_APPLIED);
+    }
+
     public static MeridianException late() {
         return of("DEADLINE_EXCEEDED", "the timeout has passed");
     }

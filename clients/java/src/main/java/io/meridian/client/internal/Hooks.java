@@ -6,8 +6,10 @@ import io.meridian.client.hooks.ConnectionEvent;
 import io.meridian.v1.RequestTrace;
 import java.lang.System.Logger.Level;
 import java.util.Optional;
+import java.util.Set;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.CompletionException;
+import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.function.Consumer;
 import java.util.function.Supplier;
@@ -19,6 +21,7 @@ public final class Hooks {
     public static final System.Logger LOG = System.getLogger("io.meridian.client");
 
     private static final Pattern HEADER = Pattern.compile("[ -~]{1,512}");
+    private static final Set<String> WARNED = ConcurrentHashMap.newKeySet();
 
     private final CallHook onCall;
     private final Consumer<ConnectionEvent> onConnection;
@@ -28,6 +31,13 @@ public final class Hooks {
     public Hooks(CallHook onCall, Consumer<ConnectionEvent> onConnection) {
         this.onCall = onCall;
         this.onConnection = onConnection;
+    }
+
+    /** Logs a constant message, once in a process. */
+    public static void warnOnce(String message) {
+        if (WARNED.add(message)) {
+            LOG.log(Level.WARNING, message);
+        }
     }
 
     /** Makes a call between the two parts of the hook. */
@@ -82,6 +92,10 @@ public final class Hooks {
             return;
         }
         Throwable cause = error instanceof CompletionException ? error.getCause() : error;
+        if (cause instanceof MeridianException known && known.kind().equals("TRANSACTION_CONFLICT")) {
+            // Only the caller learns the key.
+            cause = Errors.conflict("a row");
+        }
         try {
             observer.onEnd(new CallHook.End(Optional.ofNullable(cause), plan.attempts(), plan.address()));
         } catch (Throwable thrown) {

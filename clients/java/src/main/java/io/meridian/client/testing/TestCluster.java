@@ -21,8 +21,9 @@ public final class TestCluster implements AutoCloseable {
     private static final String PROGRAM = System.getenv().getOrDefault("MERIDIAN_PROGRAM", "meridian");
     /** Machines that run tests are often busy. */
     private static final Duration PATIENCE = Duration.ofMinutes(1);
-    /** Runs a command until its own input is closed. The system closes that when the tests end, however they do. */
-    private static final String KEEPER = "\"$@\" </dev/null & exec >&- 2>&-; read -r _; kill $!; wait";
+    /** Passes its input to a command, and stops that when the input is closed. The system closes it when the tests end. */
+    private static final String KEEPER =
+            "trap 'kill $!' USR1; exec 3<&0; { cat <&3; kill -USR1 $$; } 2>&- | \"$@\" & exec >&- 2>&-; wait; wait";
 
     private final Process keeper;
     private final List<String> addresses;
@@ -30,13 +31,9 @@ public final class TestCluster implements AutoCloseable {
 
     /** Starts a cluster. The arguments are further ones of {@code meridian dev}. */
     public TestCluster(String... arguments) {
-        keeper = start(List.of("sh", "-c", KEEPER, "sh", PROGRAM, "-o", "json", "dev", "--base-port=0"), arguments);
+        keeper = spawn(List.of("sh", "-c", KEEPER, "sh", PROGRAM, "-o", "json", "dev", "--base-port=0"), arguments);
         try {
-            String line = CompletableFuture.supplyAsync(
-                            () -> keeper.inputReader().lines().findFirst().orElse(""), Threads.WORKERS)
-                    .completeOnTimeout("", PATIENCE.toSeconds(), TimeUnit.SECONDS)
-                    .join();
-            Matcher endpoints = Pattern.compile("\"endpoints\":\\[\"(.*?)\"]").matcher(line);
+            Matcher endpoints = Pattern.compile("\"endpoints\":\\[\"(.*?)\"]").matcher(nextLine());
             if (!endpoints.find()) {
                 throw new IllegalStateException(
                         "the cluster did not start; is `meridian` on the path, or in MERIDIAN_PROGRAM?");
@@ -49,12 +46,20 @@ public final class TestCluster implements AutoCloseable {
         }
     }
 
-    private static Process start(List<String> fixed, String... more) {
+    /** Empty if the cluster has ended, or takes too long. */
+    private String nextLine() {
+        return CompletableFuture.supplyAsync(
+                        () -> keeper.inputReader().lines().findFirst().orElse(""), Threads.WORKERS)
+                .completeOnTimeout("", PATIENCE.toSeconds(), TimeUnit.SECONDS)
+                .join();
+    }
+
+    private static Process spawn(List<String> fixed, String... more) {
         try {
             var command = Stream.concat(fixed.stream(), Stream.of(more)).toList();
-            return new ProcessBuilder(command)
-                    .redirectError(ProcessBuilder.Redirect.INHERIT)
-                    .start();
+            var builder = new ProcessBuilder(command).redirectError(ProcessBuilder.Redirect.INHERIT);
+            builder.environment().put("MERIDIAN_DEV_COMMANDS", "1");
+            return builder.start();
         } catch (IOException error) {
             throw new UncheckedIOException(error);
         }
@@ -74,10 +79,34 @@ public final class TestCluster implements AutoCloseable {
     public Keyspace<String> createKeyspace(String name, String... arguments) {
         var fixed = List.of(
                 PROGRAM, "--endpoints", String.join(",", addresses), "--deadline", "1m", "keyspace", "create", name);
-        if (start(fixed, arguments).onExit().join().exitValue() != 0) {
+        if (spawn(fixed, arguments).onExit().join().exitValue() != 0) {
             throw new IllegalStateException("the keyspace " + name + " was not created");
         }
         return client.keyspace(name);
+    }
+
+    /** Ends a node as a crash would. {@code node} is an index of {@link #addresses}. */
+    public void kill(int node) {
+        ask("kill " + node);
+    }
+
+    /** Starts a killed node. If all nodes run then, waits until the cluster is healthy. */
+    public void start(int node) {
+        ask("start " + node);
+    }
+
+    private synchronized void ask(String command) {
+        try {
+            keeper.outputWriter().append(command).append('\n').flush();
+        } catch (IOException error) {
+            throw new UncheckedIOException(error);
+        }
+
+        String answer = nextLine();
+        if (!answer.equals("ok")) {
+            throw new IllegalStateException(
+                    answer.isEmpty() ? "the cluster does not answer; is `meridian` older than 0.7?" : answer);
+        }
     }
 
     private void stop() {

@@ -1,0 +1,41 @@
+import com.google.protobuf.ByteString;
+import io.meridian.client.internal.routing.TextKeys;
+import io.meridian.client.keys.Keys;
+import io.meridian.client.testing.TestCluster;
+import java.util.List;
+
+/** The operations that need no client. */
+final class Local {
+    private static volatile TestCluster cluster;
+
+    private Local() {}
+
+    static String keyOf(List<String> parts) {
+        double number = Double.longBitsToDouble(Long.parseUnsignedLong(parts.get(2)));
+        try {
+            return Keys.key(parts.get(0), Long.parseLong(parts.get(1)), number, parts.get(3));
+        } catch (IllegalArgumentException refused) {
+            return null;
+        }
+    }
+
+    static List<Object> partsOf(ByteString key) {
+        try {
+            var parts = Keys.parts(TextKeys.decode(key), String.class, Long.class, Double.class, String.class);
+            String bits = Long.toUnsignedString(Double.doubleToLongBits((double) parts.get(2)));
+            return List.of(parts.get(0), parts.get(1).toString(), bits, parts.get(3));
+        } catch (IllegalArgumentException refused) {
+            return null;
+        }
+    }
+
+    static List<String> useTestCluster(String verb, int node) {
+        switch (verb) {
+            case "kill" -> cluster.kill(node);
+            case "start" -> cluster.start(node);
+            case "stop" -> cluster.close();
+            default -> cluster = new TestCluster();
+        }
+        return cluster.addresses();
+    }
+}

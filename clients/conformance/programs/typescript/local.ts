@@ -1,0 +1,34 @@
+// The operations that need no client.
+import { Float, Int, key, parts } from 'meridian-kv';
+import { type Cluster, startCluster } from 'meridian-kv/testing';
+
+function unlessRefused<T>(call: () => T): T | null {
+  try {
+    return call();
+  } catch (error) {
+    if (error instanceof TypeError) return null;
+    throw error;
+  }
+}
+
+export function keyOf([first, integer, bits, last]: string[]) {
+  const [float] = new Float64Array(BigUint64Array.of(BigInt(bits)).buffer);
+  return unlessRefused(() => key(first, Int(BigInt(integer)), Float(float), last));
+}
+
+export function partsOf(whole: Buffer) {
+  return unlessRefused(() => {
+    const [first, integer, float, last] = parts(whole, String, Int, Float, String);
+    return [first, integer, new BigUint64Array(Float64Array.of(float).buffer)[0], last];
+  });
+}
+
+let cluster: Cluster;
+
+export async function useTestCluster(verb: string, node: number) {
+  if (verb === 'new') cluster = await startCluster();
+  if (verb === 'kill') await cluster.kill(node);
+  if (verb === 'start') await cluster.start(node);
+  if (verb === 'stop') await cluster.stop();
+  return cluster.addresses;
+}
