@@ -12,11 +12,14 @@ from runner.api import kv
 from runner.cluster import Cluster, eventually
 from runner.fixtures import connect, each
 from runner.program import results
-from runner.proxy import Proxy, pieces_of
+from runner.proxy import Proxy
+from runner.tap import FRAME_HEADER_BYTES, PREFACE
 
 MB = 1_000_000
 #: Below 16 MiB of rows, `memory.bytes_max` does not limit the buffers.
 ROWS = [[f"row/{n:02}", MB] for n in range(18)]
+#: The part of a large request that a stalling proxy passes on.
+KEPT_BYTES = 4_000
 DATA, HEADERS, SETTINGS = 0, 1, 4
 END_STREAM, END_HEADERS = 1, 4
 
@@ -32,7 +35,7 @@ def stopped_client(node, method, bodies, flags):
     head = "".join(f"\0{len(name):c}{name}{len(value):c}{value}" for name, value in fields.items()).encode()
 
     connection = socket.create_connection(node.listens[0].split(":"))
-    connection.sendall(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + frame(SETTINGS, 0, 0, b""))
+    connection.sendall(PREFACE + frame(SETTINGS, 0, 0, b""))
     for number, body in enumerate(bodies):
         stream = 2 * number + 1
         connection.sendall(frame(HEADERS, END_HEADERS, stream, head) + frame(DATA, flags, stream, body))
@@ -49,11 +52,16 @@ class StallingProxy(Proxy):
     stalls = False
 
     def _tapped_requests(self, near):
-        count = 0
-        for piece in pieces_of(near):
-            count += len(piece) if self.stalls else 0
-            if count < MB / 4:
-                yield piece
+        with near.makefile("rb") as source:
+            yield source.read(len(PREFACE))
+            while head := source.read(FRAME_HEADER_BYTES):
+                payload = source.read(int.from_bytes(head[:3], "big"))
+                if self.stalls and len(payload) > KEPT_BYTES and head[3] == DATA:
+                    # The node sees only whole frames, and Rust's are large. So the request ends with a shorter one.
+                    yield frame(DATA, 0, int.from_bytes(head[5:], "big"), payload[:KEPT_BYTES])
+                    source.read()
+                else:
+                    yield head + payload
 
 
 @pytest.fixture(scope="module")
@@ -87,16 +95,17 @@ def test_a_put_whose_connection_the_node_has_closed_is_applied_once(small, runni
     def held():
         return small.metric('meridian_admission_used{budget="request_bytes"}')
 
+    eventually(lambda: held() == 0, "no earlier request holds memory")
     before = closed()
     small.proxies[0].stalls = True
     puts = [one.send("put", key=f"cut/{one.language}", value="x", repeat=MB, ifAbsent=True) for one in running]
     eventually(lambda: held() >= len(running) * MB, "the puts hold memory")
+    small.proxies[0].stalls = False
 
     with ExitStack() as others:
-        for _ in range(20):
+        for _ in range(40):
             others.enter_context(stopped_client(small, "Put", [struct.pack(">BI", 0, MB)], 0))
         eventually(lambda: closed() > before, "the node closes connections")
-        small.proxies[0].stalls = False
     assert all(put["applied"] for put in results(puts))
 
 
