@@ -43,6 +43,17 @@ fn offsets_delimiters_and_bounds_choose_rows_in_both_layouts() {
 }
 
 #[test]
+fn a_scan_of_integers_continues_up_to_both_ends_of_its_keyspace() {
+    let cluster = Cluster::start();
+    cluster.ok("keyspace create ids --keys integer --max 10");
+    cluster.ok("kv transact --put 0=v --put 5=v --put 9=v --keyspace ids");
+    for (last, expected) in [("0", "5\n9\n"), ("9", ""), ("9 --reverse", "5\n0\n"), ("0 --reverse", "")] {
+        let line = format!("kv scan --keys-only --continue-after {last} --keyspace ids -o plain");
+        assert_eq!(cluster.ok(&line), expected, "{last}");
+    }
+}
+
+#[test]
 fn a_deletion_stays_within_its_prefix_and_its_bounds() {
     let cluster = filled();
     for bounds in ["--to f/b", "--from g", "--to e", "--to="] {

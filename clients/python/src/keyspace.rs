@@ -110,7 +110,9 @@ impl Rows {
     }
 
     fn get_many(&self, py: Python<'_>, keys: &Bound<'_, PyAny>, options: ReadOptions) -> PyResult<Py<PyAny>> {
-        let (open, kind, keys) = (self.opener(), self.kind, self.keys(keys)?);
+        let open = self.opener();
+        let kind = self.kind;
+        let keys = self.keys(keys)?;
         self.core.get().run(py, Call::read(options.deadline), move |client, deadline| async move {
             let rows = read_with!(open(&client)?.get_many(keys), options).deadline(deadline.left()).await?;
             Ok(rows.into_iter().map(|row| row.map(|row| ReadRow(kind, row))).collect::<Vec<_>>())

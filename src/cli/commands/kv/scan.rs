@@ -18,7 +18,7 @@ use crate::{
 use bytes::Bytes;
 use clap::Args;
 use meridian_base::words::{counted, verb};
-use meridian_base::{error::Error, key::Span};
+use meridian_base::{error::Error, grouping::Grouping};
 use meridian_client::{
     query::{range_of_span, span_of_query},
     router::{Reach, ReadAhead},
@@ -176,19 +176,15 @@ impl Scan {
         let last = keys.parse(last.as_bytes())?;
         let span_of = |range| span_of_query(keys.kind, Some(&range), &Bytes::new());
 
-        let passed = match folder_of(&last, &self.range.prefix(keys)?, &self.delimiter(keys)?) {
-            Some(folder) => Span::prefix(&folder),
-            None => {
-                let bound = Some(v1::Bound { key: last, inclusive: true });
-                span_of(v1::KeyRange { lower: bound.clone(), upper: bound })?
-            }
-        };
-        let rest = match passed.end {
-            _ if self.reverse => Span::new(Bytes::new(), Some(passed.start)),
-            Some(end) => Span::new(end, None),
-            None => Span::new(Bytes::new(), Some(Bytes::new())),
-        };
-        Ok(range_of_span(&span_of(whole)?.intersect(&rest)))
+        let whole = span_of(whole)?;
+        let grouping = Grouping::new(&self.range.prefix(keys)?, &self.delimiter(keys)?);
+        if let Some(rest) = grouping.and_then(|folders| folders.after_group(&last, &whole, self.reverse)) {
+            return Ok(range_of_span(&rest));
+        }
+
+        let bound = Some(v1::Bound { key: last, inclusive: true });
+        let row = span_of(v1::KeyRange { lower: bound.clone(), upper: bound })?;
+        Ok(range_of_span(&whole.after(&row, self.reverse)))
     }
 
     fn request(&self, keys: KeyText, options: &Options) -> Result<v1::ScanRequest, Failure> {
@@ -214,13 +210,6 @@ impl Scan {
         }
         Ok(request)
     }
-}
-
-/// The key up to and with the first delimiter after the prefix, if it has one.
-fn folder_of(key: &Bytes, prefix: &[u8], delimiter: &[u8]) -> Option<Bytes> {
-    let name = key.strip_prefix(prefix).filter(|_| !delimiter.is_empty())?;
-    let at = name.windows(delimiter.len()).position(|bytes| bytes == delimiter)?;
-    Some(key.slice(..prefix.len() + at + delimiter.len()))
 }
 
 /// Prints the rows of a range.
