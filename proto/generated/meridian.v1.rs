@@ -3900,6 +3900,9 @@ pub struct RecoverClusterRequest {
     /// With `accept_data_loss`: the `map_version` of the answer without it. By this, a node recognizes a repetition.
     #[prost(uint64, tag = "2")]
     pub map_version: u64,
+    /// How far the revision of each store of etcd's API rises. Without it, the jump follows the clock.
+    #[prost(uint64, optional, tag = "3")]
+    pub revision_jump: ::core::option::Option<u64>,
 }
 /// What a recovery of the cluster keeps and loses.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -4111,6 +4114,12 @@ pub struct EtcdPort {
     /// At this port, the TLS name `NAME.SUFFIX` chooses the store `_etcd.NAME`. Empty: no name does.
     #[prost(string, tag = "3")]
     pub tls_suffix: ::prost::alloc::string::String,
+    /// The node's setting `etcd.txn_ops_max`. 0: it has etcd's default.
+    #[prost(uint64, tag = "4")]
+    pub txn_ops_max: u64,
+    /// The same for `etcd.request_bytes_max`.
+    #[prost(uint64, tag = "5")]
+    pub request_bytes_max: u64,
 }
 /// A user, as one store of etcd's API sees it.
 #[derive(Clone, PartialEq, ::prost::Message)]

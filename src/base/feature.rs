@@ -13,7 +13,7 @@
 //! | 4 | the items of a batch with one number in their session; format 6 of the snapshots of partitions, which has their answers; changing the number of replicas of a keyspace; frames with many leadership checks or many requests of clients; later news of commits while many groups are busy; pings only between partners, placement among partners, and maps that are saved late; named stores of etcd's API, its roles, the order of its events, and watches at nodes without a replica; more keyspaces, users and quotas |
 //! | 5 | a third connection between two nodes, for urgent frames; append requests that ask for no lease, and hints in their answers; a follower's vote in its request for a read index; backups, incomplete keyspaces and the last recovery in the map; a node may take the address of another; an increment with a TTL; the zones of leaders; for etcd's API: imports, tickets of locks, the revisions of dropped stores, roles of one store, common names and revoked names |
 //! | 6 | append requests that ask for the length of a lease (sent earlier to nodes that know this level); scans with an offset or a delimiter; frames with many scans, counts or steps of transactions |
-//! | 7 | a partition without a replica begins empty, and stays closed until its restore |
+//! | 7 | a partition without a replica begins empty, and stays closed until its restore; small jumps of etcd's revisions; snapshots of etcd's API from another node |
 //!
 //! How to add a format that older releases cannot read:
 //!

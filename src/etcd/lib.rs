@@ -7,6 +7,7 @@
 //! |---|---|
 //! | which requests are valid, and which keys they name | `method`, `request`, `shape`, `keys` |
 //! | what a log entry holds | `command`, `import`, `candidacy` |
+//! | the file of `etcdctl snapshot save` | `snapshot_file`, `bolt` |
 //! | errors | `fault` |
 //! | what requests do to the store | `kv::store::etcd` |
 //! | forwarding, watches and the end of leases | `service::etcd` |
@@ -18,6 +19,7 @@ pub mod pb {
     include!("../../proto/generated/etcdserverpb.rs");
 }
 
+mod bolt;
 mod candidacy;
 mod command;
 mod fault;
@@ -26,6 +28,7 @@ mod keys;
 mod method;
 mod request;
 mod shape;
+mod snapshot_file;
 
 pub use candidacy::{Candidacy, candidates};
 pub use command::{Action, Command, Reply, Revoke, header_at};
@@ -34,7 +37,8 @@ pub use import::{Import, Imported, LeaseRange};
 pub use keys::span_of;
 pub use method::Method;
 pub use request::{Request, Touch};
-pub use shape::{KEY_BYTES_MAX, REQUEST_BYTES_MAX};
+pub use shape::{KEY_BYTES_MAX, REQUEST_BYTES_MAX, ROW_BYTES_MAX, TXN_OPS_MAX};
+pub use snapshot_file::{SnapshotFile, SnapshotOutline};
 
 /// Descriptors of the services, from which their JSON form follows.
 pub const DESCRIPTORS: &[u8] = include_bytes!("../../proto/generated/etcd.bin");

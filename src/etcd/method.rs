@@ -95,9 +95,22 @@ methods! {
     Leader = 39, "Election", "election/leader";
     Observe = 40, "Election", "election/observe";
     Resign = 41, "Election", "election/resign";
+    Snapshot = 42, "Maintenance", "maintenance/snapshot";
 }
 
 impl Method {
+    /// Whether a call has any number of requests.
+    #[must_use]
+    pub const fn has_many_requests(self) -> bool {
+        matches!(self, Self::Watch | Self::LeaseKeepAlive)
+    }
+
+    /// Whether a call has any number of replies.
+    #[must_use]
+    pub const fn has_many_replies(self) -> bool {
+        self.has_many_requests() || matches!(self, Self::RangeStream | Self::Observe | Self::Snapshot)
+    }
+
     /// The error for a path of gRPC or JSON that has no method here. It names Meridian's own command.
     #[must_use]
     pub fn missing(path: &str) -> Fault {
@@ -108,7 +121,6 @@ impl Method {
             () if has(&["member"]) => "use `meridian node`",
             () if has(&["leader"]) => "use `meridian node drain`",
             () if has(&["downgrade"]) => "see `meridian cluster upgrade --help`",
-            () if has(&["snapshot"]) => "use `meridian backup create`",
             () if has(&["auth"]) => "use `meridian user`",
             () => "this port speaks version 3 of etcd's API",
         };

@@ -33,7 +33,7 @@ pub enum Request {
     Status,
     /// Asks for the digest of a replica at a revision. 0: now.
     Hash(i64),
-    /// Lists the alarms. They begin and end by themselves, so a request to change one only lists them, too.
+    /// Lists the alarms. They begin and end by themselves, so a request to end one only lists them, too.
     Alarms,
     /// Has nothing to do here: there are no files to defragment.
     Nothing,
@@ -53,7 +53,7 @@ impl Request {
     ///
     /// # Errors
     /// When the message is damaged or not valid, or the method is not for the store.
-    pub fn decode(method: Method, message: Bytes) -> Result<Self, Fault> {
+    pub fn decode(method: Method, message: Bytes, txn_ops_max: usize) -> Result<Self, Fault> {
         fn read<M: Message + Default>(message: Bytes) -> Result<M, Fault> {
             M::decode(message).map_err(Fault::invalid)
         }
@@ -77,7 +77,14 @@ impl Request {
             Method::Status => Self::Status,
             Method::Hash => Self::Hash(0),
             Method::HashKV => Self::Hash(read::<pb::HashKvRequest>(message)?.revision),
-            Method::Alarm => Self::Alarms,
+            Method::Alarm => match read::<pb::AlarmRequest>(message)? {
+                asked if asked.action() == pb::alarm_request::AlarmAction::Activate && asked.alarm != 0 => {
+                    return Err(Fault::unimplemented(
+                        "alarms begin by themselves; to stop puts, use `meridian quota set`",
+                    ));
+                }
+                _ => Self::Alarms,
+            },
             Method::Defragment => Self::Nothing,
             // The node sends these two on behalf of a client. Their message is a `Candidacy`.
             Method::Lock => Self::Write(Action::Enter(read(message)?)),
@@ -88,8 +95,8 @@ impl Request {
         };
         match &request {
             Self::Range(range) => shape::check_range(range)?,
-            Self::Read(txn) => shape::check_txn(txn)?,
-            Self::Write(action) => shape::check_action(action)?,
+            Self::Read(txn) => shape::check_txn(txn, txn_ops_max)?,
+            Self::Write(action) => shape::check_action(action, txn_ops_max)?,
             _ => {}
         }
         Ok(request)

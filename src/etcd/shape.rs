@@ -13,28 +13,31 @@ use meridian_base::key::Span;
 use prost::Message as _;
 use std::collections::BTreeSet;
 
-/// Most bytes of a request, as in etcd.
+/// Most bytes of a request by default, as in etcd.
 pub const REQUEST_BYTES_MAX: usize = 3 << 19;
 /// Most bytes of a key that is written.
 pub const KEY_BYTES_MAX: usize = 64 << 10;
-/// Most compares, and most operations of a branch, as in etcd. A nested transaction may have what its parents leave.
-const OPS_MAX: usize = 128;
+/// Most bytes of a key with its value, whatever the settings. Every cluster can restore such a row, in a message of 8 MiB.
+pub const ROW_BYTES_MAX: usize = 7 << 20;
+/// Most compares, and most operations of a branch by default, as in etcd. A nested transaction may have what its parents leave.
+pub const TXN_OPS_MAX: usize = 128;
 /// Most levels of transactions. prost decodes messages to a depth of 100, and each level takes two.
 const DEPTH_MAX: usize = 32;
-/// Most compares and operations of all levels together. Other writes wait while they are applied.
+/// Most compares and operations of all levels together. Other writes wait while they are applied. A transaction of one
+/// level has only the limit of its three lists.
 const ALL_OPS_MAX: usize = 10_000;
 /// Longest duration of a lease in seconds, as in etcd.
 const TTL_S_MAX: i64 = 9_000_000_000;
 /// Most keys, and most leases, of an import. Other groups of the node wait while it is applied.
 const IMPORT_ITEMS_MAX: usize = 10_000;
 /// Most bytes of an import. The largest key fits.
-const IMPORT_BYTES_MAX: usize = 2 << 20;
+const IMPORT_BYTES_MAX: usize = ROW_BYTES_MAX + (1 << 10);
 
-pub(crate) fn check_action(action: &Action) -> Result<(), Fault> {
+pub(crate) fn check_action(action: &Action, ops_max: usize) -> Result<(), Fault> {
     match action {
         Action::Put(put) => check_put(put),
         Action::Delete(delete) => check_key(&delete.key),
-        Action::Txn(txn) => check_txn(txn),
+        Action::Txn(txn) => check_txn(txn, ops_max),
         Action::Enter(asked) => check_put(&asked.put()),
         Action::Grant(grant) if grant.ttl > TTL_S_MAX => Err(Fault::TTL_TOO_LARGE),
         _ => Ok(()),
@@ -57,30 +60,30 @@ fn check_put(put: &pb::PutRequest) -> Result<(), Fault> {
     match put {
         _ if put.ignore_value && !put.value.is_empty() => Err(Fault::VALUE_PROVIDED),
         _ if put.ignore_lease && put.lease != 0 => Err(Fault::LEASE_PROVIDED),
-        _ if put.key.len() > KEY_BYTES_MAX => Err(Fault::TOO_LARGE),
+        _ if put.key.len() > KEY_BYTES_MAX || put.key.len() + put.value.len() > ROW_BYTES_MAX => Err(Fault::TOO_LARGE),
         _ => Ok(()),
     }
 }
 
-pub(crate) fn check_txn(txn: &pb::TxnRequest) -> Result<(), Fault> {
-    check_level(txn, OPS_MAX, DEPTH_MAX, &mut 0)?;
+pub(crate) fn check_txn(txn: &pb::TxnRequest, ops_max: usize) -> Result<(), Fault> {
+    check_level(txn, ops_max, DEPTH_MAX, &mut ALL_OPS_MAX.max(ops_max.saturating_mul(3)))?;
     let is_simple = |branch: &[pb::RequestOp]| {
         matches!(branch, [] | [pb::RequestOp { request: Some(Op::RequestPut(_) | Op::RequestRange(_)) }])
     };
     if is_simple(&txn.success) && is_simple(&txn.failure) { Ok(()) } else { Writes::of_txn(txn).map(drop) }
 }
 
-fn check_level(txn: &pb::TxnRequest, ops_max: usize, depth_max: usize, all: &mut usize) -> Result<(), Fault> {
+fn check_level(txn: &pb::TxnRequest, ops_max: usize, depth_max: usize, all_left: &mut usize) -> Result<(), Fault> {
     let counts = [txn.compare.len(), txn.success.len(), txn.failure.len()];
-    *all += counts.iter().sum::<usize>();
+    *all_left = all_left.checked_sub(counts.iter().sum()).ok_or(Fault::TOO_MANY_OPS)?;
     let left = ops_max.checked_sub(counts.into_iter().max().unwrap_or(0));
-    let left = left.filter(|_| depth_max > 0 && *all <= ALL_OPS_MAX).ok_or(Fault::TOO_MANY_OPS)?;
+    let left = left.filter(|_| depth_max > 0).ok_or(Fault::TOO_MANY_OPS)?;
     txn.compare.iter().try_for_each(|compare| check_key(&compare.key))?;
     txn.success.iter().chain(&txn.failure).try_for_each(|op| match &op.request {
         Some(Op::RequestRange(range)) => check_range(range),
         Some(Op::RequestPut(put)) => check_put(put),
         Some(Op::RequestDeleteRange(delete)) => check_key(&delete.key),
-        Some(Op::RequestTxn(txn)) => check_level(txn, left, depth_max - 1, all),
+        Some(Op::RequestTxn(txn)) => check_level(txn, left, depth_max - 1, all_left),
         None => Err(Fault::KEY_NOT_FOUND),
     })
 }
@@ -101,21 +104,26 @@ impl<'a> Writes<'a> {
     }
 
     fn of_branch(branch: &'a [pb::RequestOp]) -> Result<Self, Fault> {
-        let mut all = Self::default();
-        for op in branch.iter().filter_map(|op| op.request.as_ref()) {
-            let mut own = Self::default();
-            match op {
-                Op::RequestRange(_) => {}
-                Op::RequestPut(put) => _ = own.puts.insert(&put.key),
-                Op::RequestDeleteRange(delete) => own.deletions.push(span_of(&delete.key, &delete.range_end)),
-                Op::RequestTxn(txn) => own = Self::of_txn(txn)?,
-            }
-            if !own.puts.is_disjoint(&all.puts) || own.deletes_put_of(&all) || all.deletes_put_of(&own) {
+        // Halves are compared, because comparing each operation with all before it takes quadratic time.
+        if branch.len() > 1 {
+            let (first, second) = branch.split_at(branch.len() / 2);
+            let mut all = Self::of_branch(first)?;
+            let more = Self::of_branch(second)?;
+            if !more.puts.is_disjoint(&all.puts) || more.deletes_put_of(&all) || all.deletes_put_of(&more) {
                 return Err(Fault::DUPLICATE_KEY);
             }
-            all.add(own);
+            all.add(more);
+            return Ok(all);
         }
-        Ok(all)
+
+        let mut own = Self::default();
+        match branch.first().and_then(|op| op.request.as_ref()) {
+            None | Some(Op::RequestRange(_)) => {}
+            Some(Op::RequestPut(put)) => _ = own.puts.insert(&put.key),
+            Some(Op::RequestDeleteRange(delete)) => own.deletions.push(span_of(&delete.key, &delete.range_end)),
+            Some(Op::RequestTxn(txn)) => own = Self::of_txn(txn)?,
+        }
+        Ok(own)
     }
 
     fn deletes_put_of(&self, other: &Self) -> bool {
@@ -129,10 +137,10 @@ impl<'a> Writes<'a> {
 }
 
 impl Import {
-    /// Whether a store can hold this key with its value.
+    /// Whether a store with this limit for requests can hold this key with its value.
     #[must_use]
-    pub const fn fits(key: &pb::KeyValue) -> bool {
-        key.key.len() <= KEY_BYTES_MAX && key.key.len() + key.value.len() <= REQUEST_BYTES_MAX
+    pub fn fits(key: &pb::KeyValue, request_bytes_max: usize) -> bool {
+        key.key.len() <= KEY_BYTES_MAX && key.key.len() + key.value.len() <= request_bytes_max.min(ROW_BYTES_MAX)
     }
 
     /// Checks what the store relies on.
@@ -146,10 +154,13 @@ impl Import {
         };
         let rules = [
             (self.keys.len().max(leases) <= IMPORT_ITEMS_MAX, "must have at most 10,000 keys and 10,000 leases"),
-            (self.encoded_len() <= IMPORT_BYTES_MAX, "must have at most 2 MiB"),
+            (self.encoded_len() <= IMPORT_BYTES_MAX, "must have at most 7 MiB"),
             (self.keys.is_sorted_by(|a, b| a.key < b.key), "must have its keys in ascending order, each once"),
             (self.keys.iter().all(|key| !key.key.is_empty()), "must not have an empty key"),
-            (self.keys.iter().all(Self::fits), "must not have a key above 64 KiB, or above 1.5 MiB with its value"),
+            (
+                self.keys.iter().all(|key| Self::fits(key, ROW_BYTES_MAX)),
+                "must not have a key above 64 KiB, or above 7 MiB with its value",
+            ),
             (
                 self.keys.iter().all(|key| key.version == 0 || has_numbers(key)),
                 "must have revisions that etcd can give",
@@ -173,6 +184,10 @@ impl LeaseRange {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn check_txn(txn: &pb::TxnRequest) -> Result<(), Fault> {
+        super::check_txn(txn, TXN_OPS_MAX)
+    }
 
     fn put(key: &'static str) -> Op {
         Op::RequestPut(pb::PutRequest { key: key.into(), ..Default::default() })
@@ -219,8 +234,8 @@ mod tests {
     fn nested_transactions_share_the_limits() {
         let reads = |count| vec![Op::RequestRange(pb::RangeRequest { key: "a".into(), ..Default::default() }); count];
         let wide = |outer, inner| txn(vec![Op::RequestTxn(txn(reads(inner), reads(inner))); outer], Vec::new());
-        assert_eq!(check_txn(&wide(1, OPS_MAX - 1)), Ok(()));
-        assert_eq!(check_txn(&wide(1, OPS_MAX)), Err(Fault::TOO_MANY_OPS));
+        assert_eq!(check_txn(&wide(1, TXN_OPS_MAX - 1)), Ok(()));
+        assert_eq!(check_txn(&wide(1, TXN_OPS_MAX)), Err(Fault::TOO_MANY_OPS));
         let (success, failure) = (wide(64, 64).success, wide(64, 64).success);
         assert_eq!(check_txn(&pb::TxnRequest { compare: Vec::new(), success, failure }), Err(Fault::TOO_MANY_OPS));
     }

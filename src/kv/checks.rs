@@ -124,7 +124,7 @@ impl Checks {
         let rows = positions(&self.rows, |row| {
             let at = Span::new(row.key.clone(), Some(successor(&row.key)));
             match row.condition {
-                Condition::Absent | Condition::Present => lost(&at, None, row.read_at),
+                Condition::Absent | Condition::Lacking | Condition::Present => lost(&at, None, row.read_at),
                 Condition::Value(_) => {
                     row.read_at != 0 && table.get(&row.key).is_some_and(|now| now.version > row.read_at)
                 }

@@ -21,6 +21,9 @@ pub enum Condition {
     /// The row exists, is tied to this lease, and ends exactly then. A leader that removes or extends a row because of
     /// its lease names what it has seen. So it does nothing if the row was written or renewed meanwhile.
     Ends(Expiry),
+    /// As [`Self::Absent`], for a row that is restored into a store of etcd's API. The store's revision then rises only as far as
+    /// needed. Needs feature level 7.
+    Lacking,
 }
 
 const CONDITION_ANY: u8 = 0;
@@ -29,13 +32,14 @@ const CONDITION_PRESENT: u8 = 2;
 const CONDITION_VERSION: u8 = 3;
 const CONDITION_VALUE: u8 = 4;
 const CONDITION_ENDS: u8 = 5;
+const CONDITION_LACKING: u8 = 6;
 
 impl Condition {
     /// Whether the condition holds for a row; `None` if there is no such row.
     pub(super) fn holds(&self, row: Option<&RowRef<'_>>) -> bool {
         match self {
             Self::Any => true,
-            Self::Absent => row.is_none(),
+            Self::Absent | Self::Lacking => row.is_none(),
             Self::Present => row.is_some(),
             Self::Version(version) => row.is_some_and(|row| row.version == *version),
             Self::Value(value) => row.is_some_and(|row| row.value == value.as_ref()),
@@ -56,13 +60,14 @@ impl Condition {
             Self::Version(_) => CONDITION_VERSION,
             Self::Value(_) => CONDITION_VALUE,
             Self::Ends(_) => CONDITION_ENDS,
+            Self::Lacking => CONDITION_LACKING,
         }
     }
 
     /// Encodes what follows the tag.
     pub(super) fn encode_content(&self, out: &mut Vec<u8>) {
         match self {
-            Self::Any | Self::Absent | Self::Present => {}
+            Self::Any | Self::Absent | Self::Present | Self::Lacking => {}
             Self::Version(version) => put_u64(out, *version),
             Self::Value(value) => put_bytes(out, value),
             Self::Ends(Expiry { at_ms, lease }) => {
@@ -80,6 +85,7 @@ impl Condition {
             CONDITION_VERSION => Self::Version(reader.u64()?),
             CONDITION_VALUE => Self::Value(buffer.slice_ref(reader.bytes()?)),
             CONDITION_ENDS => Self::Ends(Expiry { at_ms: reader.u64()?, lease: reader.u64()? }),
+            CONDITION_LACKING => Self::Lacking,
             _ => return reader.fail("an unknown condition"),
         })
     }

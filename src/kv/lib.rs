@@ -98,7 +98,8 @@ pub use checks::{Checks, Failed, RangeCheck, RowCheck};
 pub use command::{Command, Entry, Op, Transaction, Write, fingerprint};
 pub use condition::Condition;
 pub use etcd::{
-    EtcdLease, etcd_revision_after_copy,
+    EtcdLease,
+    jumps::{ETCD_REVISION_MARGIN, ETCD_REVISION_ROUNDED, etcd_revision_after_copy},
     value::{ETCD_REVISION_MAX, etcd_key_value, etcd_revision_of, is_etcd_value},
 };
 pub use extra::Hold;
@@ -112,7 +113,7 @@ pub use session::{SESSION_AHEAD_MAX_MS, SessionLimits};
 pub use snapshot::{FREEZE_EXAMINED_MAX, Restore, SnapshotError};
 pub use step::{Anchor, Outline, Part, Phase, Prepare, Step, Verdict};
 pub use store::{
-    Changes, ChangesSpec, Child, EtcdRead, EtcdView, EventBudget, EventFilter, NoChanges, NoRows, OpenTransaction,
-    Page, PastPage, SCAN_EXAMINED_MAX, ScanSpec, ScannedRow, Store, StoreConfig, end_transactions,
+    Changes, ChangesSpec, Child, EtcdExport, EtcdRead, EtcdView, EventBudget, EventFilter, NoChanges, NoRows,
+    OpenTransaction, Page, PastPage, SCAN_EXAMINED_MAX, ScanSpec, ScannedRow, Store, StoreConfig, end_transactions,
 };
 pub use table::{Change as RowChange, Expiry, Garbage, PREFETCH_ROWS_MAX, Position, Row, RowRef, Scrubbed};

@@ -213,6 +213,14 @@ define_settings! {
         #[setting("etcd.progress_ms", allowed = 100..=86_400_000)]
         etcd_progress_ms: u64 = 600_000,
 
+        /// Most operations in a branch of a transaction of etcd's API, as etcd's `--max-txn-ops`.
+        #[setting("etcd.txn_ops_max", allowed = 1..=bounds::ETCD_TXN_OPS_SET_MAX)]
+        etcd_txn_ops_max: usize = 128,
+
+        /// Longest request of etcd's API, as etcd's `--max-request-bytes`.
+        #[setting("etcd.request_bytes_max", allowed = 1_024..=bounds::ETCD_REQUEST_BYTES_SET_MAX)]
+        etcd_request_bytes_max: usize = 3 << 19,
+
         /// Form of log lines: `text` or `json`.
         #[setting("log.format")]
         log_format: LogFormat = LogFormat::Text,

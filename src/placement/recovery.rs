@@ -128,7 +128,7 @@ impl BeginEmpty {
         let term = 2 * map.version() * TERM_GAP;
         let Epoch { bounds, members } = partition.epoch;
         let last_index = members.saturating_add(UNKNOWN_ENTRIES_MAX);
-        Self { partition: partition.id.0, bounds, members, node: node.0, last_index, term, wall_ms }
+        Self { partition: partition.id.0, bounds, members, node: node.0, last_index, term, wall_ms, revision: None }
     }
 
     pub(super) const fn epoch(&self) -> Epoch {

@@ -5,8 +5,11 @@
 //!
 //! These types are stored as protobuf messages, from feature level 5 on. Never change the number or the type of a field.
 
-use meridian_base::key::KeyspaceId;
+use meridian_base::{feature::Level, key::KeyspaceId};
 use std::collections::BTreeMap;
+
+/// From this level on, restored rows and repeated drops do not add 1,000,000,000 to the revision.
+pub const SMALL_REVISIONS: Level = Level::SEVENTH;
 
 /// Most names without a keyspace that are remembered one by one. Part of the format.
 const UNUSED_MAX: usize = if cfg!(test) { 2 } else { 1_024 };
@@ -23,6 +26,9 @@ pub struct RetireStore {
     /// No revision of the store is as high as this one.
     #[prost(uint64, tag = "2")]
     pub revision: u64,
+    /// Replaces `COUNTED_MAX` for this name from now on. Needs [`SMALL_REVISIONS`].
+    #[prost(uint64, optional, tag = "3")]
+    pub counted_max: Option<u64>,
 }
 
 /// The names of the stores that were dropped.
@@ -47,6 +53,9 @@ struct Floors {
     /// For any other keyspace.
     #[prost(uint64, tag = "3")]
     others: u64,
+    /// See [`RetireStore::counted_max`].
+    #[prost(uint64, optional, tag = "4")]
+    counted_max: Option<u64>,
 }
 
 impl StoreNames {
@@ -63,9 +72,12 @@ impl StoreNames {
     /// Notes that a keyspace loses its name. `is_used` says whether a name has a keyspace.
     pub(crate) fn retire(&mut self, asked: RetireStore, keyspace: KeyspaceId, is_used: impl Fn(&str) -> bool) {
         let own = self.floor(&asked.name, keyspace);
-        let reached = if own == 0 { 0 } else { own + COUNTED_MAX };
         let floors = self.names.entry(asked.name).or_default();
-        *floors = Floors { keyspace: keyspace.0, own, others: floors.others.max(asked.revision).max(reached) };
+        let counted_max = asked.counted_max.or(floors.counted_max);
+        let reached = if own == 0 { 0 } else { own.saturating_add(counted_max.unwrap_or(COUNTED_MAX)) };
+        let others = floors.others.max(asked.revision).max(reached);
+        *floors = Floors { keyspace: keyspace.0, own, others, counted_max };
+
         let mut unused: Vec<(u64, String)> = self
             .names
             .iter()
@@ -78,6 +90,13 @@ impl StoreNames {
             self.forgotten = self.forgotten.max(revision);
             self.names.remove(&name);
         }
+    }
+
+    /// Notes that a keyspace has lost its revision together with its replicas, and goes on from this one.
+    pub(crate) fn raise(&mut self, name: &str, keyspace: KeyspaceId, revision: u64) {
+        let own = self.floor(name, keyspace).saturating_add(COUNTED_MAX).max(revision);
+        let floors = self.names.entry(name.to_owned()).or_default();
+        *floors = Floors { keyspace: keyspace.0, own, others: floors.others.max(own), ..*floors };
     }
 
     /// Notes that a name gets a keyspace. Returns whether that changes anything.

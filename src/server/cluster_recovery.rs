@@ -75,7 +75,7 @@ impl Process {
             *rows.entry(partition.keyspace).or_default() += count.sum::<u64>();
         }
         if request.accept_data_loss {
-            self.recovery_asked.send_replace(true);
+            self.recovery_asked.send_replace(Some(request));
         }
         let restore_commands = restore_commands(&map, &gaps, node.now_ms());
         Ok(v1::RecoverClusterReply { restore_commands, ..describe(&map, node.id(), &rows, &gaps) })
@@ -183,7 +183,7 @@ fn restore_commands(map: &Map, losses: &[(KeyspaceId, Span)], before_ms: u64) ->
 }
 
 /// Makes the node that has just stopped in this directory the only one of its cluster.
-pub(super) async fn recover_directory(path: &Path) -> Recovery {
+pub(super) async fn recover_directory(path: &Path, revision_jump: Option<u64>) -> Recovery {
     let failed =
         |error: &dyn std::fmt::Display| Error::new(Reason::Corrupt, format!("the cluster was not recovered: {error}"));
     let recovery = async {
@@ -207,7 +207,7 @@ pub(super) async fn recover_directory(path: &Path) -> Recovery {
         reply.losses.extend(found.faults.iter().cloned());
         let wall_ms = SystemClock.wall_ms();
         reply.restore_commands = restore_commands(&found.map, &found.losses, wall_ms);
-        stopped::continue_alone((&data, &storage), survivor, found, wall_ms).await?;
+        stopped::continue_alone((&data, &storage), survivor, found, wall_ms, revision_jump).await?;
         Ok(reply)
     };
     tracing::warn!("the cluster continues from this node alone; it stops, rewrites its replicas, and starts again");

@@ -68,6 +68,9 @@ pub use meridian_placement::{
 };
 pub use meridian_service::etcd::{Etcd, WatchOptions, elections as etcd_elections, retire_store};
 pub use meridian_service::responder::Responder;
+#[cfg(debug_assertions)]
+#[doc(hidden)]
+pub use port::authority::fuzz as fuzz_authority;
 pub use process::memory::dedicate_process;
 
 use futures_util::future::BoxFuture;
@@ -303,7 +306,7 @@ impl ServerHandle {
     pub fn recovery_asked(&self) -> BoxFuture<'static, ()> {
         let mut asked = self.process.recovery_asked.subscribe();
         Box::pin(async move {
-            if asked.wait_for(|is_asked| *is_asked).await.is_err() {
+            if asked.wait_for(Option::is_some).await.is_err() {
                 std::future::pending::<()>().await;
             }
         })
@@ -318,8 +321,9 @@ impl ServerHandle {
     pub fn continue_alone(self) -> BoxFuture<'static, Result<Self, StartError>> {
         Box::pin(async move {
             let config = NodeConfig { listen: self.address, http: self.http, ..self.process.config.clone() };
+            let revision_jump = self.process.recovery_asked.borrow().and_then(|asked| asked.revision_jump);
             self.stop().await;
-            let result = cluster_recovery::recover_directory(&config.data).await;
+            let result = cluster_recovery::recover_directory(&config.data, revision_jump).await;
             start_process(config, Some(result)).await
         })
     }

@@ -38,9 +38,9 @@ impl<'a> Rules<'a> {
         /// A backup must be able to copy and restore all that etcd's API has accepted, also beside the store.
         static OF_ETCD: Limits = Limits {
             key_bytes_max: meridian_etcd::KEY_BYTES_MAX,
-            value_bytes_max: 2 << 20,
+            value_bytes_max: meridian_etcd::ROW_BYTES_MAX + (1 << 10),
             batch_items_max: 1_000,
-            batch_bytes_max: 2 << 20,
+            batch_bytes_max: meridian_etcd::ROW_BYTES_MAX + (1 << 10),
         };
         let suffices =
             limits.key_bytes_max >= OF_ETCD.key_bytes_max && limits.value_bytes_max >= OF_ETCD.value_bytes_max;

@@ -26,7 +26,7 @@ struct Buckets {
     counts: Stripes<Counts>,
 }
 
-#[derive(Default)]
+#[derive(Debug, Default)]
 struct Counts {
     sum: f64,
     /// The samples above the previous limit. The bucket after the last limit has no end.
@@ -39,10 +39,7 @@ impl HistogramFn for Buckets {
     }
 
     fn record_many(&self, value: f64, count: usize) {
-        let bucket = self.limits.iter().take_while(|limit| value > **limit).count();
-        let mut counts = self.counts.of_thread();
-        counts.samples[bucket] += count as u64;
-        counts.sum += value * count as f64;
+        self.counts.of_thread().add(self.limits, value, count);
     }
 }
 
@@ -53,18 +50,51 @@ impl Buckets {
             all.sum += stripe.sum;
             all.samples.iter_mut().zip(stripe.samples).for_each(|(sum, more)| *sum += more);
         }
+        all.render(self.limits, name, labels)
+    }
+}
+
+impl Counts {
+    #[inline]
+    fn add(&mut self, limits: &[f64], value: f64, count: usize) {
+        let bucket = limits.iter().take_while(|limit| value > **limit).count();
+        self.samples[bucket] += count as u64;
+        self.sum += value * count as f64;
+    }
+
+    fn render(&self, limits: &[f64], name: &str, labels: &[String]) -> String {
         let mut lines = Vec::new();
         let mut count = 0;
-        let limits = self.limits.iter().map(f64::to_string).chain(["+Inf".to_owned()]);
-        for (limit, samples) in limits.zip(all.samples) {
+        let limits = limits.iter().map(f64::to_string).chain(["+Inf".to_owned()]);
+        for (limit, samples) in limits.zip(self.samples) {
             count += samples;
             let labels = [labels, &[format!("le=\"{limit}\"")]].concat().join(",");
             lines.push(format!("{name}_bucket{{{labels}}} {count}\n"));
         }
         let labels = if labels.is_empty() { String::new() } else { format!("{{{}}}", labels.join(",")) };
-        lines.push(format!("{name}_sum{labels} {}\n{name}_count{labels} {count}\n", all.sum));
+        lines.push(format!("{name}_sum{labels} {}\n{name}_count{labels} {count}\n", self.sum));
         lines.concat()
     }
+}
+
+/// A histogram of times that its owner keeps.
+#[derive(Debug, Default)]
+pub(crate) struct Durations(Counts);
+
+impl Durations {
+    pub(crate) fn add(&mut self, time: std::time::Duration) {
+        self.0.add(SECONDS, time.as_secs_f64(), 1);
+    }
+
+    pub(crate) fn render(&self, name: &str, labels: String) -> String {
+        self.0.render(SECONDS, name, &[labels])
+    }
+}
+
+/// The lines of a histogram without labels, under another name.
+pub(crate) fn render_as(name: &str, other_name: &str) -> String {
+    let buckets = ALL.lock().get(&(name.to_owned(), Vec::new())).cloned();
+    buckets.map(|buckets| buckets.render(other_name, &[])).unwrap_or_default()
 }
 
 /// All histograms, in the text format of Prometheus.

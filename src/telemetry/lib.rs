@@ -4,6 +4,7 @@
 //! bytes, except for the usual `process_*`. A label has few possible values: it is never a key, a client or a partition, because Prometheus keeps a time
 //! series for each value.
 
+pub mod etcd_series;
 mod handles;
 mod histograms;
 mod lines;

@@ -8,8 +8,8 @@ use parsers::run;
 use std::{fs, path::Path};
 
 /// The names of all parsers, for [`run`].
-const NAMES: [&str; 9] =
-    ["pipeline", "frames", "raft", "commands", "snapshots", "segments", "driver", "tokens", "rows"];
+const NAMES: [&str; 10] =
+    ["pipeline", "frames", "raft", "commands", "snapshots", "segments", "driver", "tokens", "rows", "authority"];
 
 /// How many random changes of each example are tried.
 const CHANGES: u32 = 200;

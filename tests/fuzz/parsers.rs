@@ -35,6 +35,7 @@ pub(crate) fn run(name: &str, dir: &Path, data: &[u8]) {
         "driver" => driver(data),
         "tokens" => tokens(data),
         "rows" => text_rows(data),
+        "authority" => meridian::server::fuzz_authority(data),
         _ => panic!("there is no parser {name}"),
     }
 }

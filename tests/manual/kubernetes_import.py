@@ -4,7 +4,7 @@
 The import follows while objects are created and changed. On Meridian, each object must be the same as before, with its
 `resourceVersion`. Everything runs on loopback, in a folder that is removed unless something fails.
 
-Needs the same programs as kubernetes.py, and etcdctl.
+Needs the same programs as kubernetes.py, etcdctl, and from etcd 3.5 on etcdutl.
 """
 
 import argparse
@@ -32,7 +32,6 @@ from kubernetes import (
     work,
 )
 
-USER = "certs/users/kube-apiserver"
 # The etcd has a CA of its own.
 OLD = "old/users/system"
 ETCDCTL_TLS = f"--cacert {OLD}/ca.crt --cert {OLD}/tls.crt --key {OLD}/tls.key"
@@ -107,21 +106,23 @@ def on_meridian(nodes: Nodes, before: Objects) -> Objects:
         newest = max(int(item["metadata"]["resourceVersion"]) for item in before.values())
         require(int(new["metadata"]["resourceVersion"]) > newest, "revisions go on behind those of etcd")
         require("Too large resource version" not in Path("apiserver.log").read_text(), "no revision went back")
-        return cluster.objects()
+        cluster.call("DELETE", f"{MAPS}/m2")
+        cluster.call("POST", MAPS, {"metadata": {"name": "born-on-meridian"}})
+        return all_objects(cluster)
 
 
 def back_to_etcd(stack: ExitStack, nodes: Nodes, objects: Objects) -> None:
-    url = start_etcd(stack, "second-etcd")
-    ours = f"--endpoints https://{nodes.ports[0]} --cacert {USER}/ca.crt --cert {USER}/tls.crt --key {USER}/tls.key"
+    require(bool(meridian("cert user certs backup") and nodes.run("user add backup --admin _etcd")), "the job has a user")
+    user = "certs/users/backup"
+    flags = f"--endpoints https://{nodes.ports[0]} --cacert {user}/ca.crt --cert {user}/tls.crt --key {user}/tls.key"
+    require(bool(etcdctl(f"{flags} snapshot save saved.db")), "the snapshot is saved")
+    restore = ["snapshot", "restore", "saved.db", "--data-dir", "second-etcd"]
+    subprocess.run([shutil.which("etcdutl") or "etcdctl", *restore], check=True, capture_output=True)
 
-    def count(flags: str) -> int:
-        return json.loads(etcdctl(f"{flags} get / --prefix --limit 1 -w json")).get("count", 0)
-
-    with ExitStack() as mirror:
-        start(mirror, "mirror", f"etcdctl {ours} make-mirror {ETCDCTL_TLS.replace('--', '--dest-')} {url}")
-        eventually("make-mirror copies all keys", lambda: count(ours) == count(f"--endpoints {url} {ETCDCTL_TLS}"))
-    require(Kubernetes(stack, flags_for(url)).objects() == objects, "the new etcd has the same objects")
-    say("back on etcd, the objects are the same")
+    cluster = Kubernetes(stack, flags_for(start_etcd(stack, "second-etcd")))
+    require(all_objects(cluster) == objects, "the new etcd has the same objects")
+    cluster.call("PUT", f"{MAPS}/m0", {**objects["/api/v1/configmaps/trial/m0"], "data": {"moved": "back"}})
+    say(f"back on etcd, all {len(objects)} objects are the same, with their resourceVersion")
 
 
 def main() -> None:

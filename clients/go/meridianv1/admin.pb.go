@@ -4523,7 +4523,9 @@ type RecoverClusterRequest struct {
 	// Recover the cluster. Otherwise the answer only describes what that would do.
 	AcceptDataLoss bool `protobuf:"varint,1,opt,name=accept_data_loss,json=acceptDataLoss,proto3" json:"accept_data_loss,omitempty"`
 	// With `accept_data_loss`: the `map_version` of the answer without it. By this, a node recognizes a repetition.
-	MapVersion    uint64 `protobuf:"varint,2,opt,name=map_version,json=mapVersion,proto3" json:"map_version,omitempty"`
+	MapVersion uint64 `protobuf:"varint,2,opt,name=map_version,json=mapVersion,proto3" json:"map_version,omitempty"`
+	// How far the revision of each store of etcd's API rises. Without it, the jump follows the clock.
+	RevisionJump  *uint64 `protobuf:"varint,3,opt,name=revision_jump,json=revisionJump,proto3,oneof" json:"revision_jump,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4568,6 +4570,13 @@ func (x *RecoverClusterRequest) GetAcceptDataLoss() bool {
 func (x *RecoverClusterRequest) GetMapVersion() uint64 {
 	if x != nil {
 		return x.MapVersion
+	}
+	return 0
+}
+
+func (x *RecoverClusterRequest) GetRevisionJump() uint64 {
+	if x != nil && x.RevisionJump != nil {
+		return *x.RevisionJump
 	}
 	return 0
 }
@@ -5495,9 +5504,13 @@ type EtcdPort struct {
 	// The only store that it serves. Empty: the TLS name or the user chooses the store.
 	Keyspace string `protobuf:"bytes,2,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
 	// At this port, the TLS name `NAME.SUFFIX` chooses the store `_etcd.NAME`. Empty: no name does.
-	TlsSuffix     string `protobuf:"bytes,3,opt,name=tls_suffix,json=tlsSuffix,proto3" json:"tls_suffix,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	TlsSuffix string `protobuf:"bytes,3,opt,name=tls_suffix,json=tlsSuffix,proto3" json:"tls_suffix,omitempty"`
+	// The node's setting `etcd.txn_ops_max`. 0: it has etcd's default.
+	TxnOpsMax uint64 `protobuf:"varint,4,opt,name=txn_ops_max,json=txnOpsMax,proto3" json:"txn_ops_max,omitempty"`
+	// The same for `etcd.request_bytes_max`.
+	RequestBytesMax uint64 `protobuf:"varint,5,opt,name=request_bytes_max,json=requestBytesMax,proto3" json:"request_bytes_max,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *EtcdPort) Reset() {
@@ -5549,6 +5562,20 @@ func (x *EtcdPort) GetTlsSuffix() string {
 		return x.TlsSuffix
 	}
 	return ""
+}
+
+func (x *EtcdPort) GetTxnOpsMax() uint64 {
+	if x != nil {
+		return x.TxnOpsMax
+	}
+	return 0
+}
+
+func (x *EtcdPort) GetRequestBytesMax() uint64 {
+	if x != nil {
+		return x.RequestBytesMax
+	}
+	return 0
 }
 
 // A user, as one store of etcd's API sees it.
@@ -7541,11 +7568,13 @@ const file_meridian_v1_admin_proto_rawDesc = "" +
 	"\x12requests_per_s_max\x18\x05 \x01(\x04R\x0frequestsPerSMax\x12\x14\n" +
 	"\x05bytes\x18\x06 \x01(\x04R\x05bytes\x12\x12\n" +
 	"\x04rows\x18\a \x01(\x04R\x04rows\x12$\n" +
-	"\x0erequests_per_s\x18\b \x01(\x04R\frequestsPerS\"b\n" +
+	"\x0erequests_per_s\x18\b \x01(\x04R\frequestsPerS\"\x9e\x01\n" +
 	"\x15RecoverClusterRequest\x12(\n" +
 	"\x10accept_data_loss\x18\x01 \x01(\bR\x0eacceptDataLoss\x12\x1f\n" +
 	"\vmap_version\x18\x02 \x01(\x04R\n" +
-	"mapVersion\"\x9c\x02\n" +
+	"mapVersion\x12(\n" +
+	"\rrevision_jump\x18\x03 \x01(\x04H\x00R\frevisionJump\x88\x01\x01B\x10\n" +
+	"\x0e_revision_jump\"\x9c\x02\n" +
 	"\x13RecoverClusterReply\x12\x1c\n" +
 	"\trecovered\x18\x01 \x01(\bR\trecovered\x12\x1a\n" +
 	"\bsurvivor\x18\x02 \x01(\x04R\bsurvivor\x12\x18\n" +
@@ -7611,12 +7640,14 @@ const file_meridian_v1_admin_proto_rawDesc = "" +
 	"\x05users\x18\x03 \x03(\v2\x1a.meridian.v1.EtcdStoreUserR\x05users\x12!\n" +
 	"\fusers_hidden\x18\x04 \x01(\x04R\vusersHidden\x12!\n" +
 	"\frequires_tls\x18\x05 \x01(\bR\vrequiresTls\x12#\n" +
-	"\runknown_names\x18\x06 \x03(\tR\funknownNames\"W\n" +
+	"\runknown_names\x18\x06 \x03(\tR\funknownNames\"\xa3\x01\n" +
 	"\bEtcdPort\x12\x10\n" +
 	"\x03url\x18\x01 \x01(\tR\x03url\x12\x1a\n" +
 	"\bkeyspace\x18\x02 \x01(\tR\bkeyspace\x12\x1d\n" +
 	"\n" +
-	"tls_suffix\x18\x03 \x01(\tR\ttlsSuffix\"\xc4\x01\n" +
+	"tls_suffix\x18\x03 \x01(\tR\ttlsSuffix\x12\x1e\n" +
+	"\vtxn_ops_max\x18\x04 \x01(\x04R\ttxnOpsMax\x12*\n" +
+	"\x11request_bytes_max\x18\x05 \x01(\x04R\x0frequestBytesMax\"\xc4\x01\n" +
 	"\rEtcdStoreUser\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12!\n" +
 	"\fcommon_names\x18\x02 \x03(\tR\vcommonNames\x12 \n" +
@@ -8076,6 +8107,7 @@ func file_meridian_v1_admin_proto_init() {
 	file_meridian_v1_admin_proto_msgTypes[33].OneofWrappers = []any{}
 	file_meridian_v1_admin_proto_msgTypes[54].OneofWrappers = []any{}
 	file_meridian_v1_admin_proto_msgTypes[60].OneofWrappers = []any{}
+	file_meridian_v1_admin_proto_msgTypes[65].OneofWrappers = []any{}
 	file_meridian_v1_admin_proto_msgTypes[92].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{

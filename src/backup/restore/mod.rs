@@ -48,7 +48,7 @@ use meridian_proto::{
     op::{Answer, Op},
     v1,
 };
-use revisions::Revisions;
+use revisions::{RevisionJump, Revisions};
 use settings::Filled;
 use std::cell::{Cell, RefCell};
 use tokio::time::Instant;
@@ -78,6 +78,8 @@ pub struct RestoreOptions {
     pub rate: Option<u64>,
     /// Most parts of an ordered keyspace that are restored at the same time. 0 counts as 1.
     pub parts: usize,
+    /// How far the revision of a store of etcd's API rises above that of its newest key.
+    pub revision_jump: Option<u64>,
 }
 
 impl RestoreOptions {
@@ -107,7 +109,8 @@ pub fn restore<'a>(
     progress: &'a Progress,
 ) -> LocalBoxFuture<'a, Result<Vec<Restored>, BackupError>> {
     Box::pin(async move {
-        let (chosen, existing) = (choose(manifest, options)?, cluster.describe().await?.1);
+        let chosen = choose(manifest, options)?;
+        let (cluster_id, existing) = cluster.describe().await?;
         let found = |name: &str| existing.iter().find(|shape| shape.name == name);
         for (saved, name) in &chosen {
             if let Some(found) = found(name) {
@@ -125,6 +128,13 @@ pub fn restore<'a>(
             };
             let zone_warning = settings::restore_leader_zones(cluster, &saved.shape, &now, is_new).await?;
             let was_limited = is_new && settings::lift_default_quota(cluster, &name).await?;
+
+            let is_same = cluster_id == manifest.summary.cluster && name == saved.shape.name;
+            let jump = RevisionJump {
+                saved_ms: manifest.moment().time_ms,
+                chosen: options.revision_jump,
+                is_continued: is_etcd_store(&name) && (is_same || has_rows(cluster, &name).await?),
+            };
             let writer = Writer {
                 cluster,
                 saved: &saved.shape.name,
@@ -132,7 +142,7 @@ pub fn restore<'a>(
                 hashes: options.hashes.as_ref(),
                 clock: (now_ms(cluster).await?, Instant::now()),
                 progress,
-                revisions: is_etcd_store(&name).then(|| Revisions::new(cluster, &name, manifest.moment().time_ms)),
+                revisions: is_etcd_store(&name).then(|| Revisions::new(cluster, &name, jump)),
                 too_large: &too_large,
             };
             // The store begins anew even if the backup has no row for it.

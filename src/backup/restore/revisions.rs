@@ -1,7 +1,7 @@
 //! Raises the revision of the store of etcd's API while it is restored.
 //!
-//! Restored rows make the store jump by a fixed number. So each restore of one backup would give out the same revisions, and a
-//! client could take a new state for one that it has seen. The revision that is set here depends on the time.
+//! Clients must not take a restored state for one that they have seen. If the store has counted on since the backup, its revision
+//! only rises by one for each batch. Otherwise nobody knows the highest revision, and it jumps by the clock or by the operator's choice.
 //!
 //! Invariant: the revision is raised before the rows that need it are written. So an interruption does no harm.
 
@@ -18,22 +18,55 @@ use std::cell::Cell;
 pub(super) struct Revisions<'a> {
     cluster: &'a Connected,
     keyspace: &'a str,
-    /// The time of the backup, in milliseconds since 1970.
-    saved_ms: u64,
+    jump: RevisionJump,
+    /// The revision of the store before the restore, once it was asked for.
+    before: Cell<Option<u64>>,
     /// The newest revision of the backup that the store was raised for. `None`: the store is unchanged.
     raised_for: Cell<Option<i64>>,
 }
 
+/// What decides how far the revision rises.
+#[derive(Clone, Copy)]
+pub(super) struct RevisionJump {
+    /// The time of the backup, in milliseconds since 1970.
+    pub(super) saved_ms: u64,
+    /// As `RestoreOptions::revision_jump`.
+    pub(super) chosen: Option<u64>,
+    /// Whether the store is in use, or replaces the one of the backup in its cluster.
+    pub(super) is_continued: bool,
+}
+
+impl RevisionJump {
+    /// The lowest revision for rows with revisions up to `newest`, in a store that had the revision `before`.
+    fn target(self, before: u64, newest: i64, now_ms: u64) -> u64 {
+        match self.chosen {
+            Some(jump) => newest.unsigned_abs().saturating_add(jump).min(ETCD_REVISION_MAX - 1),
+            None if self.is_continued && before > 1 && before >= newest.unsigned_abs() => before,
+            None => etcd_revision_after_copy(newest, self.saved_ms, now_ms),
+        }
+    }
+}
+
 impl<'a> Revisions<'a> {
-    pub(super) const fn new(cluster: &'a Connected, keyspace: &'a str, saved_ms: u64) -> Self {
-        Self { cluster, keyspace, saved_ms, raised_for: Cell::new(None) }
+    pub(super) const fn new(cluster: &'a Connected, keyspace: &'a str, jump: RevisionJump) -> Self {
+        Self { cluster, keyspace, jump, before: Cell::new(None), raised_for: Cell::new(None) }
     }
 
-    /// Raises the revision for rows with revisions up to `newest`.
-    pub(super) async fn raise(&self, newest: i64, now_ms: u64) -> Result<(), Error> {
-        self.advance(etcd_revision_after_copy(newest, self.saved_ms, now_ms)).await?;
+    /// Raises the revision for rows with revisions up to `newest`. Returns the revision afterwards.
+    pub(super) async fn raise(&self, newest: i64, now_ms: u64) -> Result<u64, Error> {
+        let before = match self.before.get() {
+            Some(before) => before,
+            None => {
+                let now = self.advance(0).await?;
+                // Another batch may have been faster.
+                self.before.get().unwrap_or(now)
+            }
+        };
+        self.before.set(Some(before));
+
+        let reached = self.advance(self.jump.target(before, newest, now_ms)).await?;
         self.raised_for.set(self.raised_for.get().max(Some(newest)));
-        Ok(())
+        Ok(reached)
     }
 
     /// To be called before these rows are written. A store that lacks none of them keeps its history and its watches.
@@ -51,16 +84,14 @@ impl<'a> Revisions<'a> {
                 return Ok(());
             }
         }
-        self.raise(newest, now_ms).await
+        self.raise(newest, now_ms).await.map(drop)
     }
 
     /// To be called after the last row. No watch can begin at the revision of restored rows, so one without changes follows.
     pub(super) async fn finish(&self, now_ms: u64) -> Result<(), Error> {
         let Some(newest) = self.raised_for.get() else { return Ok(()) };
-        let revision = etcd_revision_after_copy(newest, self.saved_ms, now_ms);
-        let reached = self.advance(revision).await?;
-        // An earlier store of this name may have counted further.
-        if reached > revision && reached + 1 < ETCD_REVISION_MAX {
+        let reached = self.raise(newest, now_ms).await?;
+        if reached + 1 < ETCD_REVISION_MAX {
             self.advance(reached + 1).await?;
         }
         Ok(())

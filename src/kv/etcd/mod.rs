@@ -8,35 +8,21 @@
 //! * the partition is never split or merged;
 //! * after the first revision of `Revisions`, each change in the partition's history belongs to a revision.
 
+pub(crate) mod jumps;
 mod orders;
 mod revisions;
 pub(crate) mod value;
 
+pub(crate) use jumps::{REVISION_JUMP, etcd_revision_after_copy};
 pub(crate) use orders::Orders;
 pub(crate) use revisions::Revisions;
 
 use super::codec::{DecodeError, Reader, mix, put_u64, put_varint};
 use meridian_base::{invariant, key::Version};
-use std::collections::{BTreeMap, BTreeSet};
-
-/// After rows were restored or recovered, the revision jumps by this much. Clients may remember revisions that were lost,
-/// and must not take new ones for them. Part of the format.
-pub(crate) const REVISION_JUMP: i64 = 1_000_000_000;
-
-/// The beginning of the year 2020, in milliseconds since 1970.
-const REVISION_EPOCH_MS: u64 = 1_577_836_800_000;
-
-/// The revision with which a store goes on at `now_ms` from a copy, which was made at `copied_ms` and has revisions up to
-/// `newest`. The same copy may have been used before, and clients may remember the revisions that followed then.
-///
-/// So the result grows by one each microsecond, which is faster than any store writes. It is the number of microseconds since
-/// 2020, unless `REVISION_JUMP` leads beyond that. That number stays below [`value::ETCD_REVISION_MAX`] until the year 2305.
-#[must_use]
-pub fn etcd_revision_after_copy(newest: i64, copied_ms: u64, now_ms: u64) -> u64 {
-    let micros_since = |ms: u64| now_ms.saturating_sub(ms).saturating_mul(1_000);
-    let jumped = (newest + REVISION_JUMP).unsigned_abs().saturating_add(micros_since(copied_ms));
-    jumped.max(micros_since(REVISION_EPOCH_MS)).min(value::ETCD_REVISION_MAX - 1)
-}
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 /// A lease of etcd's API.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -72,6 +58,8 @@ pub(crate) struct Etcd {
     ends: BTreeSet<(u64, i64)>,
     /// Sum of the digests of the leases.
     lease_digest: u64,
+    /// Each running export of this replica has a weak reference to this. It is not replicated.
+    pub(crate) exports: Arc<()>,
 }
 
 impl Etcd {
@@ -82,7 +70,15 @@ impl Etcd {
 
     fn with(revisions: Revisions, compacted: i64) -> Self {
         let orders = Orders::default();
-        Self { revisions, orders, compacted, leases: BTreeMap::new(), ends: BTreeSet::new(), lease_digest: 0 }
+        Self {
+            revisions,
+            orders,
+            compacted,
+            leases: BTreeMap::new(),
+            ends: BTreeSet::new(),
+            lease_digest: 0,
+            exports: Arc::default(),
+        }
     }
 
     /// Asserts that revisions and leases are consistent. `now` is the time of the partition.
@@ -103,6 +99,10 @@ impl Etcd {
 
     /// No read and no watch needs the changes up to this version. A watch may begin at the compacted revision.
     pub(crate) fn needless_until(&self) -> Version {
+        // An export goes on after a compaction. The limit of the history's bytes still applies.
+        if Arc::weak_count(&self.exports) > 0 {
+            return 0;
+        }
         self.revisions.version_of((self.compacted - 1).max(self.revisions.first()))
     }
 

@@ -32,7 +32,7 @@ mod steps;
 mod stopped;
 
 pub use changes::{Changes, ChangesSpec, NoChanges};
-pub use etcd::{EtcdRead, EtcdView, EventBudget, EventFilter};
+pub use etcd::{EtcdExport, EtcdRead, EtcdView, EventBudget, EventFilter};
 #[cfg(test)]
 pub(crate) use expiry::ENDED_ROWS_MAX;
 pub use locks::OpenTransaction;

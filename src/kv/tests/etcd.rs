@@ -1,7 +1,11 @@
 //! The store of etcd's API: what depends on steps, limits and snapshots. `tests/embedded/etcd` compares its replies with etcd's.
 
+#[path = "etcd_file.rs"]
+mod etcd_file;
+
 use super::*;
 use crate::{EventBudget, EventFilter};
+use etcd_file::EtcdFile;
 use meridian_base::key::hex;
 use meridian_etcd::{
     Action as Etcd, Candidacy, Fault, Reply as EtcdReply, Revoke,
@@ -54,9 +58,63 @@ impl Log {
         let EtcdReply::Range(reply) = read.finish() else { panic!("no range") };
         Ok(reply)
     }
+
+    /// Makes a snapshot file, and calls `between` before each step.
+    fn export(&mut self, window_bytes: u64, mut between: impl FnMut(&mut Self)) -> Result<EtcdFile, Fault> {
+        let mut export = self.store.etcd().unwrap().export(window_bytes);
+        let mut file = Vec::new();
+        loop {
+            between(self);
+            export.sort();
+            let Some(piece) = export.step(self.store.etcd().unwrap())? else { continue };
+            file.extend(piece.blob);
+            if piece.remaining_bytes == 0 {
+                return Ok(EtcdFile::read(&file));
+            }
+        }
+    }
+}
+
+#[test]
+fn an_export_fails_when_its_moment_is_forgotten() {
+    let mut log = Log::all();
+    log.change((1, true));
+    let failed = log.export(1_000, |log| {
+        log.change((1, true));
+        log.store.shrink_history(0);
+    });
+    assert!(failed.unwrap_err().message.contains("history.bytes_max"));
 }
 
 proptest! {
+    #[test]
+    fn an_export_is_one_moment_whatever_is_written_and_compacted_meanwhile(
+        changes in prop::collection::vec((1..40_u8, prop::bool::weighted(0.8)), 40..120),
+        window_bytes in 0..2_000_u64,
+        ends_with_deletion: bool,
+    ) {
+        let mut log = Log::all();
+        let mut changes = changes.into_iter();
+        changes.by_ref().take(30).for_each(|change| log.change(change));
+        log.etcd(Etcd::Grant(pb::LeaseGrantRequest { ttl: 9, id: 7 })).unwrap();
+        let leased = |key| Request::RequestPut(pb::PutRequest { lease: 7, ..put_of(key, vec![1; 70_000]) });
+        log.etcd(txn_of(["x", "b", "y", "z"].map(leased))).unwrap();
+        log.change((b'b', !ends_with_deletion));
+        let keys = log.list(&all_keys(0, 0), |_| {}).unwrap().kvs;
+        let expected = EtcdFile { revision: log.revision() + i64::from(ends_with_deletion), keys, leases: vec![7] };
+
+        let exported = log.export(window_bytes, |log| {
+            let _only_once = log.etcd(Etcd::Revoke(Revoke { id: 7, ends_ms: 0 }));
+            changes.next().into_iter().for_each(|change| log.change(change));
+            let _if_changed = log.etcd(Etcd::Compact(log.revision()));
+        });
+        prop_assert!(exported == Ok(expected));
+
+        let kept = log.store.history_bytes();
+        log.etcd(Etcd::Advance(0)).unwrap();
+        prop_assert!(log.store.history_bytes() < kept, "the compaction takes effect afterwards");
+    }
+
     #[test]
     fn a_list_shows_its_revision_whatever_is_written_between_its_steps(
         changes in prop::collection::vec((1..40_u8, prop::bool::weighted(0.8)), 40..120),
@@ -185,21 +243,25 @@ fn a_recovered_store_jumps_over_the_revisions_that_may_be_lost() {
 #[test]
 fn a_store_that_goes_on_from_one_copy_twice_gives_out_no_revision_twice() {
     const YEAR_2030_MS: u64 = 1_893_456_000_000;
-    let resumed = |is_lost: bool, now_ms| {
+    let resumed = |is_lost: bool, now_ms, jump| {
         let mut log = Log::all();
         if !is_lost {
             log.change((1, true));
         }
         log.store.reset_bounds(100, Span::all(), 2);
-        log.store.resume_etcd(now_ms);
+        log.store.resume_etcd(now_ms, jump);
         assert_eq!(log.store.etcd().unwrap().first_watchable(), log.revision());
         log.revision()
     };
     for is_lost in [false, true] {
-        assert_eq!(resumed(is_lost, YEAR_2030_MS + 1) - resumed(is_lost, YEAR_2030_MS), 1_000);
+        assert_eq!(resumed(is_lost, YEAR_2030_MS + 1, None) - resumed(is_lost, YEAR_2030_MS, None), 50);
     }
+    assert_eq!(resumed(false, YEAR_2030_MS, Some(1_000)), 1_002);
+
     let after = |newest, later_ms| etcd_revision_after_copy(newest, YEAR_2030_MS, YEAR_2030_MS + later_ms);
-    assert_eq!([after(7, 0), after(7, 2)], [315_619_200_000_000, 315_619_200_002_000]);
+    assert_eq!([after(7, 0), after(7, 2)], [6_311_520_000_000, 6_311_520_000_100]);
+    assert!(after(7, 58 * 366 * 86_400_000) < ETCD_REVISION_ROUNDED);
+    assert_eq!(after(200_000_000_000_000, 0), 315_619_200_000_000, "release 0.6 has restored this store before");
     // A copy of a store that was just restored is ahead of the clock after its jump.
     assert_eq!([0, 2].map(|ms| after(315_619_200_000_000, ms)), [315_620_200_000_000, 315_620_200_002_000]);
     assert_eq!(after(7, u64::MAX / 2), ETCD_REVISION_MAX - 1);

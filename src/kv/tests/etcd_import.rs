@@ -130,7 +130,7 @@ fn batches_that_would_damage_the_store_are_refused() {
         keys(&[key_of("a", [0, 3, 1], 0)], 0),
         keys(&[key_of("a", [2, 3, -1], 0)], 0),
         keys(&[key_of("a", [2, 100, 1], 0)], 0),
-        keys(&[pb::KeyValue { value: vec![0; 3 << 19].into(), ..valid }], 0),
+        keys(&[pb::KeyValue { value: vec![0; meridian_etcd::ROW_BYTES_MAX].into(), ..valid }], 0),
         leases(9, 1, &[]),
         leases(1, 9, &[(10, 5)]),
         leases(-1, 9, &[(0, 5)]),

@@ -41,3 +41,8 @@ pub const WATCH_WINDOW_MS_MIN: u64 = 1_000;
 
 /// Most worker threads of a node.
 pub const THREADS_MAX: u64 = 1_024;
+
+/// Most operations in a branch of a transaction of etcd's API. The other requests of its store wait while it is applied.
+pub const ETCD_TXN_OPS_SET_MAX: u64 = 100_000;
+/// Longest request of etcd's API. etcd advises against more, and it must fit into the queue of 16 MiB to another node.
+pub const ETCD_REQUEST_BYTES_SET_MAX: u64 = 10 << 20;

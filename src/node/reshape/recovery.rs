@@ -208,7 +208,13 @@ pub async fn recover_partition(node: &Node, survey: &Survey, deadline: Instant) 
     let Survey { partition, choice, .. } = survey;
     let command = match *choice {
         RecoverySource::Empty(host) => {
-            Command::BeginEmpty(BeginEmpty::new(&node.routing.map(), partition, host, node.now_ms()))
+            let map = node.routing.map();
+            let now_ms = node.now_ms();
+            let mut asked = BeginEmpty::new(&map, partition, host, now_ms);
+            if map.is_for_etcd(partition.keyspace) {
+                asked.revision = Some(meridian_kv::etcd_revision_after_copy(0, now_ms, now_ms));
+            }
+            Command::BeginEmpty(asked)
         }
         RecoverySource::Survivor(Survivor { survivor, held, term }) => Command::RecoverPartition(RecoverPartition {
             partition: partition.id,

@@ -33,6 +33,7 @@ pub async fn continue_alone(
     node: NodeId,
     stopped: Stopped,
     wall_ms: u64,
+    revision_jump: Option<u64>,
 ) -> Result<(), Error> {
     let failed = |why: String| {
         let message = format!("the cluster was not recovered, and nothing was changed: {why}");
@@ -46,7 +47,7 @@ pub async fn continue_alone(
         Piece { keyspace, store, id: None, last: LogPosition::default() }
     }));
     for piece in pieces.iter_mut().filter(|piece| map.is_for_etcd(piece.keyspace)) {
-        piece.store.resume_etcd(wall_ms);
+        piece.store.resume_etcd(wall_ms, revision_jump);
     }
     let kept = |Piece { keyspace, store, id, last }: &Piece| {
         let (span, bounds) = (store.span().clone(), store.epoch());

@@ -22,6 +22,12 @@ impl Node {
         self.admission.memory.set_meter(meter);
     }
 
+    /// The bytes that this node may still take for rows. `None`: it has no limit.
+    #[must_use]
+    pub fn free_memory_bytes(&self) -> Option<u64> {
+        self.admission.memory.free_bytes(0)
+    }
+
     /// What the memory of this node is used for, as of the last heartbeat.
     #[must_use]
     pub fn memory_use(&self) -> MemoryUse {

@@ -52,6 +52,9 @@ pub struct BeginEmpty {
     pub(crate) term: u64,
     #[prost(uint64, tag = "7")]
     pub(crate) wall_ms: u64,
+    /// For a store of etcd's API: a revision that it cannot have reached.
+    #[prost(uint64, optional, tag = "8")]
+    pub revision: Option<u64>,
 }
 
 /// The etcd from which a store is imported.

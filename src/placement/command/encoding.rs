@@ -68,6 +68,7 @@ impl Command {
             Self::SetHistory { .. } | Self::SetQuota(_) => Level::THIRD,
             Self::DropAndKeep(_) | Self::RestoreKeyspace { .. } | Self::PurgeKeyspace(_) => Level::THIRD,
             Self::SetReplicas { .. } | Self::SetRole(_) => Level::FOURTH,
+            Self::RetireStore(asked) if asked.counted_max.is_some() => crate::store_names::SMALL_REVISIONS,
             Self::ReportBackup(_) | Self::MarkKeyspace(_) | Self::RetireStore(_) => Level::FIFTH,
             Self::SetLeaderZones { .. } | Self::CreateWithLeaderZones { .. } => Level::FIFTH,
             Self::Sweep(_) => Level::SIXTH,

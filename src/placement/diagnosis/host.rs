@@ -31,6 +31,7 @@ impl Kind {
             Self::MemoryShared => "other users of its memory",
             Self::ClientsWait => "clients that wait for memory",
             Self::DroppedPurged => "a recent early deletion of a dropped keyspace",
+            Self::EtcdRevisionLarge => "a store whose revision has 15 or more digits",
             Self::CheckFailed => "a check that cannot be made",
             _ => return None,
         })
@@ -129,6 +130,10 @@ const fn advice(fault: Kind) -> (&'static str, &'static str) {
         Kind::DroppedPurged => (
             "Delete rows, give the nodes more memory or disk space, or add nodes",
             "Only a backup can restore that keyspace",
+        ),
+        Kind::EtcdRevisionLarge => (
+            "If programs in Lua, such as APISIX, use it, see `meridian docs etcd-backups#the-way-down`",
+            "They round such revisions, and miss changes without an error. Kubernetes is not affected",
         ),
         _ => ("", "See docs/operate/host-checks.md (`meridian docs host-checks`)"),
     }

@@ -95,7 +95,7 @@ impl State {
     /// To be called before each drop. A drop that was sent twice can hit a newer store, whose revision nobody has noted.
     pub(super) fn retire_unannounced(&mut self, name: &str, change: &mut ChangedIds) {
         if self.map.policies.store_names.as_ref().is_some_and(|names| names.knows(name)) {
-            self.retire_store(RetireStore { name: name.to_owned(), revision: 0 }, change);
+            self.retire_store(RetireStore { name: name.to_owned(), revision: 0, counted_max: None }, change);
         }
     }
 
@@ -217,7 +217,7 @@ mod tests {
 
     fn retire(state: &mut State, name: &str, revision: u64) -> KeyspaceId {
         let id = state.map().keyspace_by_name(name).unwrap().id;
-        state.apply(Command::RetireStore(RetireStore { name: name.into(), revision })).unwrap();
+        state.apply(Command::RetireStore(RetireStore { name: name.into(), revision, counted_max: None })).unwrap();
         state.apply(Command::DropAndKeep(Dropped { name: name.into(), kept_until_ms: revision })).unwrap();
         id
     }
@@ -248,6 +248,21 @@ mod tests {
     }
 
     #[test]
+    fn a_store_that_begins_empty_begins_above_its_lost_revisions() {
+        let mut state = cluster(3);
+        state.apply(Command::RaiseFeatureLevel(Level::SEVENTH)).unwrap();
+        state.apply(create_store("_etcd.a")).unwrap();
+        let mut copy = state.map().clone();
+        let store = copy.etcd_store("_etcd.a").unwrap();
+        let mut asked = crate::backups::BeginEmpty::new(&copy, store, store.members[0].node, 5_000);
+        asked.revision = Some(1 << 40);
+
+        state.apply(Command::BeginEmpty(asked)).unwrap();
+        assert_eq!(floor(&state, "_etcd.a"), 1 << 40);
+        follow(&mut copy, &state);
+    }
+
+    #[test]
     fn forgotten_names_raise_new_stores_only() {
         let mut state = cluster(3);
         state.apply(Command::RaiseFeatureLevel(Level::FIFTH)).unwrap();
@@ -264,7 +279,7 @@ mod tests {
 
     #[test]
     fn the_revision_of_a_name_keeps_its_bytes() {
-        let command = Command::RetireStore(RetireStore { name: "_etcd".into(), revision: 5 });
+        let command = Command::RetireStore(RetireStore { name: "_etcd".into(), revision: 5, counted_max: None });
         assert_eq!(
             (hex(&command.encode()), command.feature_level()),
             ("04aa01090a055f657463641005".to_owned(), Level::FIFTH)

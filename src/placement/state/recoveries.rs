@@ -39,6 +39,10 @@ impl State {
         }
 
         self.close(&known, asked.wall_ms);
+        if let Some(revision) = asked.revision {
+            let name = self.map.keyspaces()[&known.keyspace].name.clone();
+            self.map.policies.store_names.get_or_insert_default().raise(&name, known.keyspace, revision);
+        }
         change.settings = true;
         let fresh = self.fresh_replica(node);
         Ok(self.continue_with(fresh, known, asked.as_recovery(fresh.id), change))

@@ -28,7 +28,13 @@ pub(crate) fn own(process: &Process) -> Vec<v1::EtcdPort> {
     let suffix = process.config.etcd_tls_suffix.as_ref().filter(|_| process.security.certificates().is_some());
     let port = |(store, url): (Option<String>, String)| {
         let tls_suffix = suffix.filter(|_| store.is_none()).cloned().unwrap_or_default();
-        v1::EtcdPort { url, keyspace: store.unwrap_or_default(), tls_suffix }
+        v1::EtcdPort {
+            url,
+            keyspace: store.unwrap_or_default(),
+            tls_suffix,
+            txn_ops_max: process.config.etcd_txn_ops_max as u64,
+            request_bytes_max: process.config.etcd_request_bytes_max as u64,
+        }
     };
     process.etcd_urls().into_iter().map(port).collect()
 }

@@ -3,7 +3,7 @@
 //! The generated `AdminServer` would do the same, but it compiles tonic's server again for each method.
 
 use super::AdminService;
-use crate::port::methods::Answering;
+use crate::port::{counted_body::TONIC_BYTES_MAX, methods::Answering};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use meridian_proto::{as_bytes::AsBytes, v1};
@@ -101,7 +101,7 @@ impl tower::Service<http::Request<Body>> for AdminService {
                 return Ok(Status::unimplemented("").into_http());
             };
             let method = tower::service_fn(|request| handler(&service, request));
-            Ok(Grpc::new(AsBytes).unary(method, request).await)
+            Ok(Grpc::new(AsBytes).max_decoding_message_size(TONIC_BYTES_MAX).unary(method, request).await)
         })
     }
 }

@@ -26,7 +26,9 @@ pub(crate) fn gather(process: &Process, node: &Node, sender: &Sender, lost: &BTr
     let map = node.routing().map();
     let mut found = node::diagnose(node, lost);
     if !sender.administers(ALL) {
-        found.findings.retain(|finding| finding.kind != Kind::ClientCertificateExpires);
+        found
+            .findings
+            .retain(|finding| !matches!(finding.kind, Kind::ClientCertificateExpires | Kind::EtcdRevisionLarge));
     }
     found.findings.iter_mut().for_each(|finding| name_keyspace(finding, &map, sender));
 

@@ -93,7 +93,11 @@ async fn authenticate(
     let token = match password_of(users, &name) {
         _ if Proof::of_token(&password).is_some() => password,
         Some(stored) => call.process.passwords.token_of(&stored.id, password).await?,
-        None if may_go_on_without_token(call, users, &name).await? => return Err(Fault::AUTH_NOT_ENABLED),
+        None if rights::may_go_on_without_token(&call.client, &call.etcd, &name, Instant::now() + call.patience)
+            .await? =>
+        {
+            return Err(Fault::AUTH_NOT_ENABLED);
+        }
         None => password,
     };
     let sender = call.process.sender_of(&call.client.origin, Proof::of_token(&token).unwrap_or(Proof::Damaged));
@@ -108,17 +112,6 @@ async fn authenticate(
 
 fn password_of<'a>(users: &'a Users, name: &str) -> Option<&'a Token> {
     users.account(name)?.user.tokens.iter().find(|token| passwords::is_password(token))
-}
-
-/// Whether a login without a password to compare is told `authentication is not enabled`. Clients then go on without a token, and so
-/// in the default store unless their connection chooses one. A revoked user must not take that store for its own.
-async fn may_go_on_without_token(call: &Admitted, users: &Users, name: &str) -> Result<bool, Fault> {
-    match users.account(name) {
-        _ if !users.is_open() => Ok(false),
-        Some(account) => Ok(account.user.etcd.is_none()),
-        None if users.is_revoked(name) => Ok(false),
-        None => rights::admits_unknown_name(&call.client, &call.etcd, name, Instant::now() + call.patience).await,
-    }
 }
 
 /// Changes a user or a role. If another change comes between reading and writing the record, it begins again, until the deadline.

@@ -1,6 +1,9 @@
 //! One call at etcd's port, whether it has come as gRPC or as JSON. All messages here are in protobuf.
 
-use super::rights::{self, Client};
+use super::{
+    credentials,
+    rights::{self, Client},
+};
 use crate::{Process, access::Sender, rows::kv::grpc_timeout};
 use bytes::Bytes;
 use futures_util::stream::BoxStream;
@@ -57,14 +60,19 @@ impl Admitted {
             }
         };
         let patience = grpc_timeout(headers).map_or(PATIENCE_MAX, |asked| asked.min(PATIENCE_MAX));
-        let requires_leader = ["hasleader", "grpc-metadata-hasleader"]
-            .iter()
-            .any(|name| headers.get(*name).is_some_and(|value| value == "true"));
+        let requires_leader = headers.get("hasleader").is_some_and(|value| value == "true");
         let etcd = process.running()?.responder.etcd().store(client.store_of(&sender));
         if let Some(name) = sender.unknown_name()
             && !rights::admits_unknown_name(&client, &etcd, name, Instant::now() + patience).await?
         {
             return Err(rights::refusal(&sender, process.refuse_unknown(&sender, name)));
+        }
+        if sender.is_anonymous()
+            && method != Method::Authenticate
+            && let Some(name) = credentials::basic_user(headers)
+            && !Box::pin(rights::may_go_on_without_token(&client, &etcd, &name, Instant::now() + patience)).await?
+        {
+            return Err(Fault::INVALID_TOKEN);
         }
         Ok(Self { process, client, method, sender, etcd, patience, requires_leader })
     }
@@ -92,7 +100,8 @@ impl Admitted {
         let lane = if method == Method::LeaseKeepAlive { Lane::Renewals } else { Lane::Requests };
         // A write that got its turn just before the deadline would end with an unknown outcome.
         self.wait_for_turn(lane, message.len(), began + self.patience / 2).await?;
-        let (running, call) = (self.process.running()?, Call::decode(method, message)?);
+        let running = self.process.running()?;
+        let call = Call::decode(method, message, self.process.config.etcd_txn_ops_max)?;
         let (etcd, deadline) = (&self.etcd, began + self.patience);
         // All other requests find out themselves. A renewal that waits for an election may still save its lease.
         if self.requires_leader && !call.request.is_linearizable() {
@@ -105,7 +114,9 @@ impl Admitted {
         let successor = self.successor_of(&self.sender)?;
         let sender = successor.as_ref().unwrap_or(&self.sender);
         rights::check(&self.process, etcd, sender, &call.request, deadline).await?;
-        let reply = etcd.answer(&call, &self.client.reach, deadline).await?;
+        let reply = etcd.answer(&call, &self.client.reach, deadline).await;
+        let reply =
+            reply.inspect_err(|fault| etcd.series.lock().failed_writes += u64::from(is_write && fault.may_pass()))?;
         self.etcd.rate().into_iter().for_each(|rate| etcd.pace.count_reply(reply.len(), rate));
         if let Some(store) = running.responder.node().routing().look().keyspace_by_name(&etcd.name) {
             let writes = u64::from(is_write);

@@ -13,7 +13,7 @@ use crate::{
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use http::{Request, Response};
 use hyper::body::Incoming;
-use meridian_etcd::{Fault, Method, REQUEST_BYTES_MAX};
+use meridian_etcd::{Fault, Method};
 use meridian_node::ReceivedRequest;
 use meridian_proto::stream;
 use std::sync::Arc;
@@ -31,16 +31,17 @@ pub(super) async fn answer(
         let method = Method::at(head.uri.path()).ok_or_else(|| Method::missing(head.uri.path()))?;
         let flow = Arc::clone(&client.origin.flow);
         let call = Admitted::new(process, client, method, &head.headers).await?;
+        let bytes_max = call.process.config.etcd_request_bytes_max;
         let has_gzip = head.headers.get("grpc-encoding").is_some_and(|name| name == "gzip");
-        if dispatch::is_stream(method) {
-            let requests = message::read_all(body, REQUEST_BYTES_MAX, has_gzip, flow).map_err(unreadable).boxed();
+        if method.has_many_replies() {
+            let requests = message::read_all(body, bytes_max, has_gzip, flow).map_err(unreadable).boxed();
             let replies =
                 Box::pin(dispatch::stream(call, requests)).await?.map_ok(|reply| vec![reply]).map_err(status_of);
             return Ok(stream::response_of(replies).map(|body| ResponseBody::Stream(body, None)));
         }
         let message = match has_gzip {
-            true => Box::pin(timeout(call.patience, read_gzip(body, flow))).await,
-            false => timeout(call.patience, message::read(&mut body, REQUEST_BYTES_MAX, &flow)).await,
+            true => Box::pin(timeout(call.patience, read_gzip(body, bytes_max, flow))).await,
+            false => timeout(call.patience, message::read(&mut body, bytes_max, &flow)).await,
         };
         let (message, _memory) = message.map_err(|_late| Fault::TIMED_OUT)?.map_err(unreadable)?;
         dispatch::answer(&call, message).await.map(response::of_message)
@@ -49,8 +50,12 @@ pub(super) async fn answer(
 }
 
 /// As [`message::read`].
-async fn read_gzip(body: Incoming, flow: Arc<Flow>) -> Result<(bytes::Bytes, Option<ReceivedRequest>), Unreadable> {
-    let mut messages = message::read_all(body, REQUEST_BYTES_MAX, true, Arc::clone(&flow)).boxed();
+async fn read_gzip(
+    body: Incoming,
+    bytes_max: usize,
+    flow: Arc<Flow>,
+) -> Result<(bytes::Bytes, Option<ReceivedRequest>), Unreadable> {
+    let mut messages = message::read_all(body, bytes_max, true, Arc::clone(&flow)).boxed();
     let first = messages.try_next().await?.ok_or(Unreadable::Incomplete)?;
     messages.try_next().await?;
 

@@ -5,7 +5,7 @@
 
 use super::{
     calls::{Admitted, Messages},
-    dispatch,
+    credentials, dispatch,
     json_text::{self, to_json},
     metrics_page, probes,
     rights::Client,
@@ -22,8 +22,7 @@ use futures_util::{StreamExt as _, stream};
 use http::{Request, Response, StatusCode, header};
 use http_body::{Body as _, Frame};
 use http_body_util::{BodyExt as _, Full, StreamBody};
-use hyper::body::Incoming;
-use meridian_etcd::{self as etcd, Fault, Method, REQUEST_BYTES_MAX};
+use meridian_etcd::{self as etcd, Fault, Method};
 use meridian_proto::frame::PREFIX_BYTES;
 use prost::Message as _;
 use prost_reflect::{DescriptorPool, DeserializeOptions, DynamicMessage, MessageDescriptor, MethodDescriptor};
@@ -36,13 +35,21 @@ use tokio::time::timeout;
 use tonic::body::Body;
 
 /// Most bytes of a request. base64 takes a third more than the bytes, and the names of the fields take some.
-const TEXT_BYTES_MAX: usize = 2 * REQUEST_BYTES_MAX;
+pub(super) const fn text_bytes_max(process: &Process) -> usize {
+    2 * process.config.etcd_request_bytes_max
+}
+
+/// The method that a path names.
+pub(super) fn method_at(path: &str) -> Option<Method> {
+    ["/v3/", "/v3beta/", "/v3alpha/"].iter().find_map(|version| path.strip_prefix(version)).and_then(Method::at_json)
+}
 
 pub(super) async fn answer(
     process: Arc<Process>,
     client: Arc<Client>,
-    request: Request<Incoming>,
+    mut request: Request<Body>,
 ) -> Response<ResponseBody> {
+    credentials::add_metadata(request.headers_mut());
     let uri = request.uri().clone();
     let answered = match uri.path() {
         "/version" => {
@@ -51,16 +58,14 @@ pub(super) async fn answer(
         }
         "/metrics" => {
             let call = Admitted::new(process, client, Method::Status, request.headers()).await;
-            metrics_page::text(call).await.map(|text| {
-                let mut page = response(StatusCode::OK, Body::new(Full::new(Bytes::from(text))));
-                page.headers_mut()
-                    .insert(header::CONTENT_TYPE, header::HeaderValue::from_static("text/plain; version=0.0.4"));
-                page
-            })
+            metrics_page::text(call).await.map(|text| plain_page(text, "text/plain; version=0.0.4"))
         }
         _ => match probes::answer(&process, &client, &uri, request.headers()).await {
+            Some(Ok(())) if uri.path() != "/health" => Ok(plain_page("ok\n".to_owned(), "text/plain")),
             Some(Ok(())) => Ok(page(StatusCode::OK, &json!({ "health": "true", "reason": "" }))),
             Some(Err(why)) => Ok(page(StatusCode::SERVICE_UNAVAILABLE, &json!({ "health": "false", "reason": why }))),
+            // Load balancers probe in this way. Without the headers of CORS, it allows a web page nothing.
+            None if request.method() == http::Method::OPTIONS => Ok(plain_page(String::new(), "text/plain")),
             None => call(process, client, request).await,
         },
     };
@@ -72,12 +77,11 @@ pub(super) async fn answer(
 async fn call(
     process: Arc<Process>,
     client: Arc<Client>,
-    request: Request<Incoming>,
+    request: Request<Body>,
 ) -> Result<Response<ResponseBody>, Fault> {
     let (head, body) = request.into_parts();
     let path = head.uri.path();
-    let rest = ["/v3/", "/v3beta/", "/v3alpha/"].iter().find_map(|version| path.strip_prefix(version));
-    let method = rest.and_then(Method::at_json).ok_or_else(|| Method::missing(path))?;
+    let method = method_at(path).ok_or_else(|| Method::missing(path))?;
     // Otherwise any page that somebody opens could write to a store on the same machine.
     if head.method != http::Method::POST || head.headers.contains_key(header::ORIGIN) {
         return Err(Fault::invalid("send the request with POST, and not from a web page"));
@@ -86,9 +90,10 @@ async fn call(
     let call = Admitted::new(process, client, method, &head.headers).await?;
     let described = descriptor(method);
     let (input, output) = (described.input(), described.output());
-    let mut requests: Messages =
-        objects(body, Arc::clone(&flow)).map(move |object| from_json(&input, &object?)).boxed();
-    if !dispatch::is_stream(method) {
+    let bytes_max = call.process.config.etcd_request_bytes_max;
+    let objects = objects(body, text_bytes_max(&call.process), Arc::clone(&flow));
+    let mut requests: Messages = objects.map(move |object| from_json(&input, &object?, bytes_max)).boxed();
+    if !method.has_many_replies() {
         let request = timeout(call.patience, requests.next()).await.map_err(|_late| Fault::TIMED_OUT)?;
         let request = request.transpose()?.unwrap_or_default();
         let _memory = flow.receive(request.len());
@@ -119,25 +124,25 @@ fn descriptor(method: Method) -> MethodDescriptor {
     service.methods().find(|found| found.name() == name).expect(MADE_BY_BUILD)
 }
 
-fn from_json(kind: &MessageDescriptor, text: &[u8]) -> Result<Bytes, Fault> {
+fn from_json(kind: &MessageDescriptor, text: &[u8], bytes_max: usize) -> Result<Bytes, Fault> {
     let (options, mut reader) =
         (DeserializeOptions::new().deny_unknown_fields(false), serde_json::Deserializer::from_slice(text));
     let message = DynamicMessage::deserialize_with_options(kind.clone(), &mut reader, &options);
     let message =
         message.map_err(|error| Fault::invalid(format_args!("the request is no {}: {error}", kind.name())))?;
-    if message.encoded_len() > REQUEST_BYTES_MAX { Err(Fault::TOO_LARGE) } else { Ok(message.encode_to_vec().into()) }
+    if message.encoded_len() > bytes_max { Err(Fault::TOO_LARGE) } else { Ok(message.encode_to_vec().into()) }
 }
 
 /// The JSON objects of a body, each as soon as it is complete. A client of a watch sends more of them later.
-fn objects(body: Incoming, flow: Arc<Flow>) -> Messages {
-    let next = |(mut body, mut text, flow): (Incoming, Objects, Arc<Flow>)| async move {
+fn objects(body: Body, bytes_max: usize, flow: Arc<Flow>) -> Messages {
+    let next = move |(mut body, mut text, flow): (Body, Objects, Arc<Flow>)| async move {
         let mut reserved = None;
         loop {
-            if let Some(object) = text.take()? {
+            if let Some(object) = text.take(bytes_max)? {
                 return Ok(Some((object, (body, text, flow))));
             }
 
-            let bytes = expected_bytes(text.bytes.len(), body.size_hint().exact());
+            let bytes = expected_bytes(text.bytes.len(), body.size_hint().exact()).min(bytes_max);
             if reserved.is_none() {
                 reserved = flow.reserve(bytes)?;
             }
@@ -155,9 +160,9 @@ fn objects(body: Incoming, flow: Arc<Flow>) -> Messages {
 /// How long an object can get of which some bytes have arrived. `left` is the rest of the body, if the client has told its length.
 fn expected_bytes(arrived: usize, left: Option<u64>) -> usize {
     match left {
-        Some(left) => arrived.saturating_add(left as usize).min(TEXT_BYTES_MAX),
+        Some(left) => arrived.saturating_add(left as usize),
         None if arrived < RESERVED_BYTES_MIN => arrived,
-        None => TEXT_BYTES_MAX,
+        None => usize::MAX,
     }
 }
 
@@ -172,11 +177,11 @@ struct Objects {
 }
 
 impl Objects {
-    fn take(&mut self) -> Result<Option<Bytes>, Fault> {
+    fn take(&mut self, bytes_max: usize) -> Result<Option<Bytes>, Fault> {
         while let Some(byte) = self.bytes.get(self.seen) {
             self.seen += 1;
             match byte {
-                _ if self.seen > TEXT_BYTES_MAX => return Err(Fault::TOO_LARGE),
+                _ if self.seen > bytes_max => return Err(Fault::TOO_LARGE),
                 _ if self.is_escaped => self.is_escaped = false,
                 b'{' if !self.is_in_text => self.depth += 1,
                 _ if self.depth == 0 && !byte.is_ascii_whitespace() => {
@@ -226,6 +231,12 @@ fn page(status: StatusCode, content: &Value) -> Response<ResponseBody> {
     response(status, Body::new(Full::new(Bytes::from(content.to_string()))))
 }
 
+fn plain_page(text: String, kind: &'static str) -> Response<ResponseBody> {
+    let mut page = response(StatusCode::OK, Body::new(Full::new(Bytes::from(text))));
+    page.headers_mut().insert(header::CONTENT_TYPE, header::HeaderValue::from_static(kind));
+    page
+}
+
 fn response(status: StatusCode, body: Body) -> Response<ResponseBody> {
     let mut response = Response::new(ResponseBody::Stream(body, None));
     *response.status_mut() = status;
@@ -245,7 +256,9 @@ mod tests {
             let (mut objects, mut found) = (Objects::default(), Vec::new());
             for piece in text.chunks(length) {
                 objects.bytes.extend_from_slice(piece);
-                found.extend(std::iter::from_fn(|| objects.take().unwrap()).map(|object| object.trim_ascii().to_vec()));
+                found.extend(
+                    std::iter::from_fn(|| objects.take(text.len()).unwrap()).map(|object| object.trim_ascii().to_vec()),
+                );
             }
             assert_eq!(found, [br#"{"a":"}\"{\\","b":{}}"#.as_slice(), b"{}"]);
         }

@@ -6,7 +6,7 @@
 use super::{
     grpc, json,
     rights::{self, Client},
-    streams,
+    streams, websocket,
 };
 use crate::{
     Process,
@@ -110,10 +110,15 @@ async fn serve_connection(
     }
     let (store, reach) = store_of(port, host.as_deref(), process.config.etcd_tls_suffix.as_deref());
     let origin = Origin { caller, from, newcomer, flow: connection.flow(calls::node_of(&process)) };
-    let client = Arc::new(Client { origin, proof, store, reach, users_version });
+    let client = Arc::new(Client { origin, proof, store, reach, users_version, upgrade: Default::default() });
+
     let service = service_fn(|request| answer(Arc::clone(&process), Arc::clone(&client), request));
-    let served = http.serve_connection(TokioIo::new(connection), service);
-    calls::until_closed(&process, &client.origin, served, auto::Connection::graceful_shutdown).await;
+    let served = http.serve_connection_with_upgrades(TokioIo::new(connection), service);
+    calls::until_closed(&process, &client.origin, served, auto::UpgradeableConnection::graceful_shutdown).await;
+
+    let Some(request) = client.upgrade.lock().take() else { return };
+    let served = Box::pin(websocket::serve(Arc::clone(&process), Arc::clone(&client), *request));
+    calls::until_closed(&process, &client.origin, served, |_| {}).await;
 }
 
 /// The store that a port or a TLS name chooses.
@@ -131,7 +136,7 @@ fn store_of(port: EtcdPort, host: Option<&str>, suffix: Option<&str>) -> (Option
 async fn answer(
     process: Arc<Process>,
     client: Arc<Client>,
-    request: Request<Incoming>,
+    mut request: Request<Incoming>,
 ) -> Result<Response<CountedBody>, Infallible> {
     let turn = client.origin.newcomer.begin_call().await;
     let is_grpc =
@@ -143,7 +148,13 @@ async fn answer(
             Box::pin(grpc::health(process, request)).await.map(|body| ResponseBody::Stream(body, turn))
         }
         true => Box::pin(grpc::answer(process, client, request)).await,
-        false => Box::pin(json::answer(process, client, request)).await,
+        false => match websocket::accept(&mut request) {
+            Some(response) => {
+                *client.upgrade.lock() = Some(Box::new(request.map(drop)));
+                response
+            }
+            None => Box::pin(json::answer(process, client, request.map(tonic::body::Body::new))).await,
+        },
     };
     Ok(response.map(|body| CountedBody::new(body, flow)))
 }

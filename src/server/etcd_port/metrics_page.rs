@@ -2,7 +2,7 @@
 //! stay at its HTTP port.
 
 use super::calls::Admitted;
-use meridian_etcd::Fault;
+use meridian_etcd::{Fault, Method};
 use meridian_placement::ETCD_KEYSPACE;
 use meridian_service::etcd::Lane;
 use meridian_telemetry::{PROCESS_RESIDENT_MEMORY_BYTES, process::Status};
@@ -22,7 +22,12 @@ pub(super) async fn text(call: Result<Admitted, Fault>) -> Result<String, Fault>
     let leader = store.figures.map_or(0, |figures| figures.leader);
     let mut gauges =
         vec![("server_has_leader", u64::from(leader != 0)), ("server_is_leader", u64::from(leader == me.0))];
-    gauges.extend((store.quota_bytes != 0).then_some(("server_quota_backend_bytes", store.quota_bytes)));
+
+    // A store without a quota can grow until the memory is full.
+    let bytes = store.figures.map_or(0, |figures| figures.bytes);
+    let capacity = call.etcd.node.free_memory_bytes().map(|free| bytes + free);
+    let quota = Some(store.quota_bytes).filter(|quota| *quota != 0).or(capacity);
+    gauges.extend(quota.map(|quota| ("server_quota_backend_bytes", quota)));
     if let Some(figures) = store.figures {
         gauges.extend([
             // Alerts compare this with the quota, for which the history does not count.
@@ -37,5 +42,22 @@ pub(super) async fn text(call: Result<Admitted, Fault>) -> Result<String, Fault>
     let named = gauges.into_iter().map(|(name, value)| (format!("etcd_{name}"), value));
     // `etcdctl check datascale` needs this one.
     let resident = Status::now().map(|status| (PROCESS_RESIDENT_MEMORY_BYTES.to_owned(), status.resident_bytes));
-    Ok(named.chain(resident).map(|(name, value)| format!("# TYPE {name} gauge\n{name} {value}\n")).collect())
+    let lines = named.chain(resident).map(|(name, value)| format!("# TYPE {name} gauge\n{name} {value}\n"));
+    Ok(lines.chain([call.etcd.series.lock().render(labels_of)]).collect())
+}
+
+fn labels_of(method: u8) -> String {
+    let Some(method) = Method::of_number(method) else { return String::new() };
+    let (service, name) = method.names();
+    let package = match service {
+        "Lock" => "v3lockpb",
+        "Election" => "v3electionpb",
+        _ => "etcdserverpb",
+    };
+    let kind = match (method.has_many_requests(), method.has_many_replies()) {
+        (true, _) => "bidi_stream",
+        (false, true) => "server_stream",
+        (false, false) => "unary",
+    };
+    format!(r#"grpc_method="{name}",grpc_service="{package}.{service}",grpc_type="{kind}""#)
 }

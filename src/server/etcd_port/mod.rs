@@ -2,16 +2,16 @@
 //!
 //! | file | what it does |
 //! |---|---|
-//! | `rights` | who sends a call, to which store, and whether they may |
+//! | `credentials`, `rights` | who sends a call, to which store, and whether they may |
 //! | `calls` | one call, as a message and its answer in protobuf |
 //! | `streams` | watches; how open streams follow changes of their sender |
 //! | `auth`, `auth_changes` | the service `Auth`: logging in, users and roles |
 //! | `store_root` | which of them the root of a store manages |
 //! | `stranded` | when a read must not create the default store |
 //! | `elections` | the services `Lock` and `Election` |
-//! | `range_stream` | a range in pages |
+//! | `range_stream`, `snapshot` | a range in pages; the store as a file of etcd |
 //! | `dispatch` | which of these answers a method |
-//! | `grpc`, `json` | the two forms in which calls arrive |
+//! | `grpc`, `json`, `websocket` | the forms in which calls arrive |
 //! | `json_text` | writes a reply as JSON, a long one in pieces |
 //! | `probes`, `metrics_page` | the pages about health; `/metrics` |
 //! | `listener` | accepts connections |
@@ -19,6 +19,7 @@
 mod auth;
 mod auth_changes;
 mod calls;
+mod credentials;
 mod dispatch;
 mod elections;
 mod grpc;
@@ -29,8 +30,10 @@ mod metrics_page;
 mod probes;
 mod range_stream;
 mod rights;
+mod snapshot;
 mod store_root;
 mod stranded;
 mod streams;
+mod websocket;
 
 pub(crate) use listener::serve;

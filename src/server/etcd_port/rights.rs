@@ -1,18 +1,19 @@
 //! Who sends a call to etcd's port, and whether they may. Users and grants are those of the other port, on the store's keyspace.
 //!
-//! A client proves who it is with a token in the header `token` or `authorization`. Or it shows a certificate of the cluster's
+//! A client proves who it is with a [token](super::credentials). Or it shows a certificate of the cluster's
 //! CA, whose common name is the name of a user, or one of its further common names.
 //!
 //! The port chooses the store, else the TLS name, else the record of the user. That choice gives no right. The grants never choose:
 //! one more grant would silently give a client another store.
 
+use super::credentials;
 use crate::{
     Process,
     access::{Origin, Proof, Sender},
 };
 use bytes::Bytes;
 use futures_util::future::try_join_all;
-use http::{HeaderMap, HeaderValue};
+use http::HeaderMap;
 use meridian_base::{
     error::{Error, ErrorKind},
     key::Span,
@@ -25,7 +26,6 @@ use prost::Message as _;
 use tokio::{sync::watch, time::Instant};
 use x509_cert::{Certificate, der::Decode as _};
 
-const TOKEN_HEADERS: [&str; 2] = ["token", "authorization"];
 /// Most leases of one request whose keys are read at the same time.
 const LEASES_AT_ONCE: usize = 32;
 
@@ -40,6 +40,8 @@ pub(super) struct Client {
     pub(super) reach: Reach,
     /// Wakes its idle streams when a user changes.
     pub(super) users_version: watch::Receiver<u64>,
+    /// The request that has made it a WebSocket.
+    pub(super) upgrade: parking_lot::Mutex<Option<Box<http::Request<()>>>>,
 }
 
 impl Client {
@@ -99,18 +101,31 @@ pub(super) async fn admits_unknown_name(
     Ok(is_in_use)
 }
 
+/// Whether a login without a password to compare is told `authentication is not enabled`. Clients then go on without a token, and so
+/// in the default store unless their connection chooses one. A revoked user must not take that store for its own.
+pub(super) async fn may_go_on_without_token(
+    client: &Client,
+    store: &Etcd,
+    name: &str,
+    deadline: Instant,
+) -> Result<bool, Fault> {
+    let map = store.node.routing().map();
+    let users = map.users();
+    match users.account(name) {
+        _ if !users.is_open() => Ok(false),
+        Some(account) => Ok(account.user.etcd.is_none()),
+        None if users.is_revoked(name) => Ok(false),
+        None => admits_unknown_name(client, store, name, deadline).await,
+    }
+}
+
 pub(super) fn has_proof(client: &Client, headers: &HeaderMap) -> bool {
-    !matches!(client.proof, Proof::Nothing) || TOKEN_HEADERS.iter().any(|name| headers.contains_key(*name))
+    !matches!(client.proof, Proof::Nothing) || credentials::token(headers).is_some()
 }
 
 pub(super) fn sender_of(process: &Process, client: &Client, headers: &HeaderMap) -> Sender {
-    // Clients that got no token send an empty one.
-    let is_token = |value: &&HeaderValue| !matches!(value.as_bytes().trim_ascii(), b"" | b"Bearer");
-    let proof = match TOKEN_HEADERS.into_iter().filter_map(|name| headers.get(name)).find(is_token) {
-        Some(token) => {
-            let token = token.to_str().unwrap_or_default();
-            Proof::of_token(token.strip_prefix("Bearer ").unwrap_or(token)).unwrap_or(Proof::Damaged)
-        }
+    let proof = match credentials::token(headers) {
+        Some(token) => Proof::of_token(token).unwrap_or(Proof::Damaged),
         None => client.proof.clone(),
     };
     process.sender_of(&client.origin, proof)

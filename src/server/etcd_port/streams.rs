@@ -59,7 +59,7 @@ impl Subscriber {
     }
 
     /// Asks a question about the sender as it is now. After one error, all further questions fail.
-    fn ask<T>(&self, question: impl FnOnce(&Sender) -> T) -> Result<T, Fault> {
+    pub(super) fn ask<T>(&self, question: impl FnOnce(&Sender) -> T) -> Result<T, Fault> {
         let mut latest = self.latest.lock();
         let before = latest.as_ref().map_err(Fault::clone)?;
         match self.call.successor_of(before) {
@@ -72,7 +72,7 @@ impl Subscriber {
         latest.as_ref().map(question).map_err(Fault::clone)
     }
 
-    fn check(&self) -> Result<(), Fault> {
+    pub(super) fn check(&self) -> Result<(), Fault> {
         self.ask(|_| ())
     }
 
@@ -130,7 +130,7 @@ impl Admitted {
         Ok(subscriber.follow(checked.boxed()))
     }
 
-    fn paced<M: Message + 'static>(self: &Arc<Self>, lane: Lane, messages: Stream<M>) -> Stream<M> {
+    pub(super) fn paced<M: Message + 'static>(self: &Arc<Self>, lane: Lane, messages: Stream<M>) -> Stream<M> {
         if *self.etcd.name == *ETCD_KEYSPACE {
             return messages;
         }

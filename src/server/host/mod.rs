@@ -102,6 +102,8 @@ pub(crate) async fn run(process: Arc<Process>) {
         }
 
         faults.extend(names.look(&node));
+        let stores = process.running().map(|running| running.responder.etcd().with_large_revisions());
+        faults.extend(stores.into_iter().flatten().map(|store| (Kind::EtcdRevisionLarge, store)));
         let unwritten = process.running().ok().and_then(|running| running.owners.as_ref()?.failure());
         faults.extend(unwritten.map(|cause| (Kind::OwnerUnwritten, cause)));
         for fault in Kind::of_host().filter(|fault| !OF_NODE.contains(fault)) {

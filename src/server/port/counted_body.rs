@@ -16,8 +16,8 @@ use std::{
 };
 use tonic::Status;
 
-/// tonic refuses longer messages by their prefix.
-const TONIC_BYTES_MAX: usize = 4 << 20;
+/// tonic refuses longer messages by their prefix. The import of etcd's largest row fits.
+pub(crate) const TONIC_BYTES_MAX: usize = 8 << 20;
 
 /// A request for tonic, whose large messages reserve their memory.
 pub(crate) struct ReservingBody {

@@ -93,6 +93,11 @@ impl Flow {
         self.budgets.get().map(|(requests, _)| requests)
     }
 
+    /// The bytes that were read from the connection so far.
+    pub(crate) fn read_bytes(&self) -> usize {
+        self.read_bytes.load(Relaxed)
+    }
+
     /// Whether the node does not read the connection now.
     pub(crate) fn waits_for_memory(&self) -> bool {
         self.budgets.get().is_some_and(|(requests, _)| requests.is_waiting())

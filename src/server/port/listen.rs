@@ -14,6 +14,7 @@
 
 use super::{
     accept::Acceptor,
+    authority::AuthorityFilter,
     flow::{Flow, Valve},
     newcomers::{Newcomer, Newcomers},
     rare::Rare,
@@ -84,6 +85,7 @@ pub(crate) fn incoming(
             newcomer: None,
             guests_max,
             valve: Valve::default(),
+            filter: None,
         })
     })
 }
@@ -117,6 +119,7 @@ pub(crate) struct Connection<S> {
     /// If it is a guest: how many guests there may be.
     guests_max: Option<usize>,
     valve: Valve,
+    filter: Option<Box<AuthorityFilter>>,
 }
 
 impl Connection<net::Stream> {
@@ -207,6 +210,7 @@ impl Connection<net::Stream> {
             newcomer,
             guests_max,
             valve,
+            filter: Some(Box::default()),
         };
         (stream.into_inner(), wrap)
     }
@@ -262,7 +266,11 @@ impl AsyncRead for Connection<Stream> {
         }
 
         let before = buf.filled().len();
-        let read = Pin::new(&mut this.stream).poll_read(cx, buf);
+        let read = match &mut this.filter {
+            None => Pin::new(&mut this.stream).poll_read(cx, buf),
+            Some(filter) => filter.poll_read(buf, |piece| Pin::new(&mut this.stream).poll_read(cx, piece)),
+        };
+        this.filter.take_if(|filter| filter.is_done());
         let bytes = buf.filled().len() - before;
 
         this.valve.count_read(bytes);
@@ -357,7 +365,7 @@ mod tests {
         let listener = net::Listener::on_loopback().unwrap();
         let address = listener.local_addr().unwrap();
         let mut connections = Box::pin(incoming(Acceptor::new(listener), KillSwitch::default()));
-        for speaks in ["PRI", "meridian"] {
+        for speaks in ["PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", "meridian"] {
             let mut client = net::Stream::connect(address).await.unwrap();
             client.write_all(speaks.as_bytes()).await.unwrap();
             let connection = connections.next().await.unwrap().unwrap();

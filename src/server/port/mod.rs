@@ -1,6 +1,7 @@
 //! Accepts connections, and reads and writes the messages of gRPC calls.
 
 pub(crate) mod accept;
+pub(crate) mod authority;
 pub(crate) mod call_tasks;
 pub(crate) mod counted_body;
 pub(crate) mod flow;

@@ -154,7 +154,7 @@ pub(crate) struct Process {
     pub(super) published_at: tokio::sync::Mutex<Option<tokio::time::Instant>>,
     pub(super) passwords: crate::passwords::Passwords,
     /// Set when the cluster is to continue from this node alone. Has a receiver if the process can do that.
-    pub(super) recovery_asked: watch::Sender<bool>,
+    pub(super) recovery_asked: watch::Sender<Option<v1::RecoverClusterRequest>>,
     /// Takes the requests of the console to kill or restart a node. Only `meridian dev` sets it.
     pub(super) switches: std::sync::OnceLock<tokio::sync::mpsc::Sender<Switch>>,
     /// The result, if it did that right before this start.

@@ -2,7 +2,7 @@
 
 use super::{
     relay::{self, Ask},
-    replica::Replica,
+    replica::{Replica, members_of},
     service::Etcd,
 };
 use futures_util::{StreamExt as _, stream};
@@ -44,6 +44,22 @@ pub(super) fn of_replica(etcd: &Etcd) -> Option<v1::EtcdStore> {
         }
     });
     Some(v1::EtcdStore { keyspace: etcd.name.to_string(), figures, ..Default::default() })
+}
+
+/// Notes the revision, the leader and the links of this node's replica.
+pub(super) fn sample(etcd: &Etcd) {
+    let Some(replica) = Replica::of(&etcd.node, &etcd.name) else { return };
+    let group = replica.partition.group();
+    if let Some(revision) = group.try_read(|machine| machine.store().etcd().map_or(0, |view| view.revision())) {
+        etcd.sampled_revision.store(revision.unsigned_abs(), Relaxed);
+    }
+
+    let liveness = etcd.node.liveness();
+    let peers = members_of(&etcd.node, &etcd.name).into_iter().filter(|peer| *peer != etcd.node.id());
+    let round_trips = peers.map(|peer| (peer, liveness.round_trip(peer).filter(|_| !liveness.is_silent(peer))));
+    let leadership = group.leadership();
+    let round_trips = round_trips.collect();
+    etcd.series.lock().sample(leadership.leader.map(|_| leadership.term), round_trips);
 }
 
 /// Asks each node with a replica of a wanted store once.

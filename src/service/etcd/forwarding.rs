@@ -7,7 +7,7 @@
 //!         2 · `meridian.v1.Error`               the cluster has not executed it, or its outcome is unknown
 //! ```
 //!
-//! The method 0 has a [`Command`] instead of a request. The first node has checked the rights of the user.
+//! The method 0 has a [`Command`] instead of a request. The first node has checked the rights and the limits.
 //! [`Kind::EtcdCalls`] has a list of calls with the name of their store, and its answer a list of answers. A long reply in
 //! it is [parked](super::relay). [`Kind::EtcdCall`] is sent only below feature level 4, which has one store.
 //!
@@ -56,9 +56,9 @@ pub struct Call {
 
 impl Call {
     /// The call of a client.
-    pub fn decode(method: Method, message: Bytes) -> Result<Self, Fault> {
+    pub fn decode(method: Method, message: Bytes, txn_ops_max: usize) -> Result<Self, Fault> {
         Ok(Self {
-            request: Request::decode(method, message.clone())?,
+            request: Request::decode(method, message.clone(), txn_ops_max)?,
             creates_store: true,
             method: method as u8,
             message,
@@ -88,7 +88,7 @@ impl Call {
         let (left_ms, method) =
             (body.try_get_u32().map_err(Fault::invalid)?, body.try_get_u8().map_err(Fault::invalid)?);
         let request = match Method::of_number(method) {
-            Some(method) => Some(Request::decode(method, body)?),
+            Some(method) => Some(Request::decode(method, body, usize::MAX)?),
             None if method == COMMAND => Command::decode(body).map_err(Fault::invalid)?.action.map(Request::Write),
             None => None,
         };

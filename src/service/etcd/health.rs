@@ -105,7 +105,7 @@ impl Etcd {
             serializable,
             ..Default::default()
         };
-        let mut call = Call::decode(Method::Range, all.encode_to_vec().into())?;
+        let mut call = Call::decode(Method::Range, all.encode_to_vec().into(), 0)?;
         call.creates_store = false;
         let (reply, _) = match self.insist(&call, deadline).await {
             Err(error) if error.kind() == ErrorKind::KeyspaceUnknown => return Ok(None),

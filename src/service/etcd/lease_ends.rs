@@ -3,13 +3,17 @@
 //! Its entry names the end of the lease as it has seen it, and does nothing if the lease was renewed meanwhile.
 
 use super::{bundles::Bundles, replica::Replica};
-use crate::leases::time::{Leadership, last_calls};
+use crate::leases::time::{LAST_CALLS, Leadership, last_call};
 use futures_util::future::join_all;
 use meridian_base::{error::Error, key::PartitionId};
 use meridian_env as env;
 use meridian_etcd::{Action, Revoke, pb};
 use parking_lot::Mutex;
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, VecDeque},
+    sync::Arc,
+    time::Duration,
+};
 use tokio::{
     task::JoinHandle,
     time::{Instant, sleep},
@@ -26,8 +30,8 @@ const LEASES_MAX: usize = 1_000;
 const FIRST_LOOK_WAITS: u64 = 10;
 
 /// What the last look has found out about the leadership of a store.
-#[derive(Default)]
-pub(super) struct LastLook(Mutex<(PartitionId, Leadership)>);
+#[derive(Clone, Default)]
+pub(super) struct LastLook(Arc<Mutex<(PartitionId, Leadership)>>);
 
 impl LastLook {
     /// Corrects the time that a lease has left by what this leader adds to it.
@@ -73,8 +77,8 @@ impl LeaseEnds {
             leadership.note(&replica.node, &replica.partition, now_ms);
             *last_look.0.lock() = (id, leadership);
             let is_free = ending.as_ref().is_none_or(JoinHandle::is_finished);
-            if leadership.leads() && is_free && !due(&replica, leadership, now_ms).is_empty() {
-                ending = Some(env::spawn(async move { end_leases(&replica, leadership, now_ms).await }));
+            if leadership.leads() && is_free && is_any_due_soon(&replica, leadership) {
+                ending = Some(env::spawn(end_leases(replica, leadership, last_look.clone())));
             }
             self.stores.insert(id, (leadership, ending));
         }
@@ -97,11 +101,30 @@ fn due(replica: &Replica, leadership: Leadership, now_ms: u64) -> Vec<Revoke> {
     revokes.unwrap_or_default()
 }
 
-/// Ends the leases that are due at `now_ms`, and that nobody renews while the store works a little longer.
-async fn end_leases(replica: &Replica, leadership: Leadership, now_ms: u64) {
-    if !last_calls(&replica.partition).await {
-        return;
+fn is_any_due_soon(replica: &Replica, leadership: Leadership) -> bool {
+    !due(replica, leadership, replica.node.now_ms() + LOOK_EVERY_MS).is_empty()
+}
+
+/// Ends each lease that is still due [`LAST_CALLS`] confirmations of the quorum later. The waits of leases overlap, so that each
+/// ends less than half a second late, as in etcd.
+async fn end_leases(replica: Replica, leadership: Leadership, last_look: LastLook) {
+    let mut calls_ms = VecDeque::new();
+    while is_any_due_soon(&replica, leadership) {
+        calls_ms.push_back(replica.node.now_ms());
+        if !last_call(&replica.partition).await || *last_look.0.lock() != (replica.partition.id, leadership) {
+            return;
+        }
+
+        if calls_ms.len() == LAST_CALLS
+            && let Some(first_ms) = calls_ms.pop_front()
+        {
+            revoke_due(&replica, leadership, first_ms).await;
+        }
+        replica.partition.group().until_free().await;
     }
+}
+
+async fn revoke_due(replica: &Replica, leadership: Leadership, now_ms: u64) {
     let deadline = Instant::now() + Duration::from_millis(DEADLINE_MS);
     while leadership.is_in_term_of(&replica.partition) {
         let revokes = due(replica, leadership, now_ms);

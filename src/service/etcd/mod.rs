@@ -13,8 +13,8 @@
 //! | `elections` | the services `Lock` and `Election` |
 //! | `service` | decides which node executes a request, and tries again; creates the store |
 //! | `health` | answers probes, and knows the alarms |
-//! | `watches`, `watch_stream` | the watches of one stream, and when they are served |
-//! | `watch_route` | serves a stream of watches here, or through another node |
+//! | `watch` | the service `Watch` |
+//! | `export` | the file of `etcdctl snapshot save` |
 //! | `members`, `figures` | list the members of a store; its size and load |
 //! | `stores` | finds a store by its name, and answers other nodes |
 //! | `bundles` | lets the calls of all connections share their work |
@@ -26,6 +26,7 @@ mod answers;
 mod bundles;
 pub mod elections;
 mod encoding;
+mod export;
 mod figures;
 mod forwarding;
 mod health;
@@ -38,9 +39,7 @@ mod replica;
 mod revision_floor;
 mod service;
 mod stores;
-mod watch_route;
-mod watch_stream;
-mod watches;
+mod watch;
 
 pub use forwarding::Call;
 pub use health::Probe;
@@ -49,4 +48,4 @@ pub use pace::Lane;
 pub use revision_floor::retire_store;
 pub use service::Etcd;
 pub use stores::Stores;
-pub use watch_route::WatchOptions;
+pub use watch::WatchOptions;

@@ -1,4 +1,4 @@
-//! Carries a stream of watches or a long reply from a node with a replica to a node without one: [`Kind::EtcdRelay`].
+//! Carries watches, a snapshot or a long reply from a node with a replica to a node without one: [`Kind::EtcdRelay`].
 //!
 //! The first node keeps an *outlet*. The second has an [`Inlet`], which pulls one piece at a time, and only when its client has
 //! taken the last one. So a slow client fills no queue between the nodes. The pieces together are messages with the prefix of gRPC.
@@ -48,7 +48,7 @@ pub(super) struct Question {
     /// The id of the outlet.
     #[prost(fixed64, tag = "1")]
     pub(super) id: u64,
-    #[prost(oneof = "Ask", tags = "2, 3, 4, 5, 6")]
+    #[prost(oneof = "Ask", tags = "2, 3, 4, 5, 6, 7")]
     pub(super) ask: Option<Ask>,
 }
 
@@ -67,6 +67,9 @@ pub(super) enum Ask {
     /// Needs no outlet. The piece is a `ListEtcdStoresReply` with the figures of the node's replicas.
     #[prost(message, tag = "6")]
     Figures(()),
+    /// Makes an outlet with a snapshot of the store in this keyspace. Needs feature level 7.
+    #[prost(string, tag = "7")]
+    Export(String),
 }
 
 #[derive(Clone, PartialEq, prost::Message)]

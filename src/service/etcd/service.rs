@@ -16,7 +16,7 @@ use super::{
     lease_ends::LastLook,
     members::{Members, Own, Reach},
     pace::{Pace, Rate},
-    relay::Inlet,
+    relay::{self, Ask, Inlet},
     replica::{Replica, cluster_id_of, full_members, members_of, not_open, store_of},
 };
 use bytes::Bytes;
@@ -32,6 +32,7 @@ use meridian_kv::ETCD_REVISION_MAX;
 use meridian_node::Node;
 use meridian_placement::{Command, CreateKeyspace, ETCD_KEYSPACE, Map, SplitPoints};
 use meridian_proto::frame::{self, PREFIX_BYTES};
+use meridian_telemetry::etcd_series::StoreSeries;
 use parking_lot::Mutex;
 use prost::Message as _;
 use std::{
@@ -79,20 +80,24 @@ pub struct Etcd {
     pub name: Arc<str>,
     /// Limits what its clients ask of this node.
     pub pace: Pace,
+    /// What this node has counted for it under etcd's names.
+    pub series: Mutex<StoreSeries>,
     /// The requests that this node's replica has executed since they were last counted, and their rate before.
     pub(super) requests: (AtomicU64, AtomicU64),
     /// Places for streams of watches that come from other nodes: those of this store, and those of all stores.
     pub(super) relayed: [Arc<Semaphore>; 2],
+    /// The revision of this node's replica a few seconds ago.
+    pub(super) sampled_revision: AtomicU64,
     pub(super) last_look: LastLook,
     /// The partition of the store when it was last found [in use](Self::is_in_use). 0: it never was.
     pub(super) in_use: AtomicU64,
     rate: Arc<Rate>,
-    answers: Arc<Answers>,
+    pub(super) answers: Arc<Answers>,
     cluster_id: u64,
     /// The highest log index of the writes that this node has passed on.
     passed_on: Mutex<(PartitionId, u64)>,
     members: Members,
-    bundles: Bundles,
+    pub(super) bundles: Bundles,
 }
 
 impl std::fmt::Debug for Etcd {
@@ -106,8 +111,10 @@ impl Etcd {
         Self {
             name: name.into(),
             pace: Pace::default(),
+            series: Mutex::default(),
             requests: Default::default(),
             relayed: [Arc::new(Semaphore::new(RELAYED_MAX)), Arc::clone(&shared.relayed)],
+            sampled_revision: AtomicU64::new(0),
             last_look: LastLook::default(),
             in_use: AtomicU64::new(0),
             rate: Arc::clone(&shared.rate),
@@ -143,7 +150,10 @@ impl Etcd {
     /// # Errors
     /// Those of etcd. After [`Fault::TIMED_OUT`], a write may have been applied.
     pub async fn call(&self, method: Method, message: Bytes, deadline: Instant) -> Result<Bytes, Fault> {
-        Ok(self.answer(&Call::decode(method, message)?, &Reach::Common, deadline).await?.slice(PREFIX_BYTES..))
+        Ok(self
+            .answer(&Call::decode(method, message, meridian_etcd::TXN_OPS_MAX)?, &Reach::Common, deadline)
+            .await?
+            .slice(PREFIX_BYTES..))
     }
 
     /// Raises the revision of the store to `revision` if it is lower. Returns the revision afterwards.
@@ -368,6 +378,22 @@ impl Etcd {
         members.get(random / 2 % members.len().max(1)).copied().ok_or_else(silent)
     }
 
+    /// Has a node with a replica open an outlet.
+    pub(super) async fn open_inlet(&self, store: PartitionId, open: Ask, deadline: Instant) -> Result<Inlet, Fault> {
+        let mut is_repeated = false;
+        loop {
+            let opening = async {
+                let inlet = Inlet::new(&self.node, self.guess_node(store, is_repeated)?, env::random_u64());
+                relay::ask(&self.node, inlet.from, inlet.id, open.clone()).await.map(|_| inlet)
+            };
+            match opening.await {
+                Err(_) if Instant::now() + PAUSES.1 < deadline => is_repeated = true,
+                opened => return opened,
+            }
+            sleep(PAUSES.1).await;
+        }
+    }
+
     /// Has another node execute a call. Does not wait long for a leader that was replaced.
     async fn pass_on(&self, call: &Call, store: PartitionId, to: NodeId, deadline: Instant) -> Answered {
         let mut sent = pin!(self.bundles.send(&self.node, &self.name, to, call, deadline));
@@ -480,7 +506,7 @@ fn later(known: (PartitionId, u64), new: (PartitionId, u64)) -> (PartitionId, u6
 }
 
 /// The header of a reply with the prefix of gRPC.
-fn header_in(reply: &Bytes) -> pb::ResponseHeader {
+pub(super) fn header_in(reply: &Bytes) -> pb::ResponseHeader {
     let reply = pb::HeaderResponse::decode(reply.get(PREFIX_BYTES..).unwrap_or_default()).unwrap_or_default();
     reply.header.unwrap_or_default()
 }

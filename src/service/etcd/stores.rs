@@ -100,6 +100,13 @@ impl Stores {
         Box::pin(figures::list(&self.node, is_wanted))
     }
 
+    /// The stores with a replica here whose revisions some clients round.
+    #[must_use]
+    pub fn with_large_revisions(&self) -> Vec<String> {
+        let is_large = |etcd: &&Arc<Etcd>| etcd.sampled_revision.load(Relaxed) >= meridian_kv::ETCD_REVISION_ROUNDED;
+        self.here().iter().filter(is_large).map(|etcd| etcd.name.to_string()).collect()
+    }
+
     fn is_known(&self, name: &str) -> bool {
         name == ETCD_KEYSPACE && !self.node.routing().look().cluster_id().is_empty()
             || store_of(&self.node, name).is_some()
@@ -133,6 +140,7 @@ impl Stores {
         let Question { id, ask } = Question::decode(body).map_err(Fault::unavailable)?;
         match ask.ok_or_else(|| Fault::unimplemented("the node with the replica does not know this call"))? {
             Ask::Watch(open) => self.store(&open.store).watch_for(from, id, open.progress_ms, &self.outlets)?,
+            Ask::Export(store) => self.store(&store).export_for(id, &self.outlets)?,
             Ask::Push(request) => self.outlets.push(id, request).await?,
             Ask::Close(()) => self.outlets.close(id),
             Ask::Pull(()) => return self.outlets.pull(id).await,
@@ -158,18 +166,18 @@ async fn upkeep(stores: Weak<Stores>, routing: Arc<Routing>) {
         let used: Vec<Arc<Etcd>> = here.iter().map(|name: &Arc<str>| stores.store(name)).collect();
         let replicas = used.iter().filter_map(|etcd| Some((Replica::of(&stores.node, &etcd.name)?, &etcd.last_look)));
         lease_ends.look(replicas, stores.node.now_ms());
-        drop(used);
         if let elapsed = counted.elapsed()
             && elapsed >= RATE_OVER
         {
             counted += elapsed;
             stores.outlets.close_idle();
+            used.iter().for_each(|etcd| figures::sample(etcd));
             for (requests, rate) in stores.used.read().values().map(|etcd| &etcd.requests) {
                 rate.store((requests.swap(0, Relaxed) as f64 / elapsed.as_secs_f64()).ceil() as u64, Relaxed);
             }
         }
         let is_idle = here.is_empty() && stores.outlets.is_empty();
-        drop(stores);
+        drop((used, stores));
         sleep(Duration::from_millis(LOOK_EVERY_MS)).await;
         if is_idle {
             routing.newer_than(version).await;

@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep};
 const STOOD_STILL_MS: u64 = 1_000;
 /// How often the leader of a lease that is due must confirm that it has a quorum before it removes the lease. The time in
 /// which the leader or the quorum stands still does not count, as that only delays the next of these steps.
-const LAST_CALLS: u32 = 8;
+pub(crate) const LAST_CALLS: usize = 8;
 /// Pause before each of them.
 const LAST_CALL_EVERY: Duration = Duration::from_millis(50);
 /// How long holders of leases may need to find a new leader.
@@ -28,7 +28,7 @@ const FIND_LEADER_MS: u64 = 2_000;
 const DEADLINE: Duration = Duration::from_secs(2);
 
 /// What a node remembers of a partition of leases.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Leadership {
     term: u64,
     /// Since when this node leads without a break; 0 if it does not.
@@ -81,15 +81,19 @@ impl Leadership {
 
 /// Lets the partition work a little longer. Returns whether it had a quorum all the time.
 pub(crate) async fn last_calls(partition: &Partition) -> bool {
-    let group = partition.group();
     for _ in 0..LAST_CALLS {
-        sleep(LAST_CALL_EVERY).await;
-        // A leader without a quorum must not remove them: the entry could take effect much later.
-        if group.read_index(LeadershipCheck::Quorum, Instant::now() + DEADLINE).await.is_err() {
+        if !last_call(partition).await {
             return false;
         }
     }
     true
+}
+
+/// One step of [`last_calls`].
+pub(crate) async fn last_call(partition: &Partition) -> bool {
+    sleep(LAST_CALL_EVERY).await;
+    // A leader without a quorum must not remove leases: the entry could take effect much later.
+    partition.group().read_index(LeadershipCheck::Quorum, Instant::now() + DEADLINE).await.is_ok()
 }
 
 #[cfg(test)]

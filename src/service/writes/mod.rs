@@ -25,6 +25,7 @@ use meridian_base::{
 use meridian_client::token::{Seen, SessionToken};
 use meridian_kv as kv;
 use meridian_node::CommittedWrite;
+use meridian_placement::store_names::SMALL_REVISIONS;
 use meridian_proto::{
     op::{self, Answer},
     v1,
@@ -104,7 +105,7 @@ impl Call<'_> {
         let mut write = self.rules.write(op, tokens)?.ok_or_else(op::unknown)?;
         write.session.iter_mut().for_each(|session| session.is_part = is_part);
         if self.is_etcd {
-            check_restores(&write.op)?;
+            prepare_restore(&mut write.op, self.node.feature_level())?;
         }
         if write.op.is_new() {
             let is_transaction = matches!(write.op, kv::Op::Transaction(_));
@@ -184,14 +185,25 @@ const fn is_restore(op: &op::Op) -> bool {
 }
 
 /// Checks that a write to the store of etcd's API only adds rows of a backup. Any other would have no revision.
-fn check_restores(op: &kv::Op) -> Result<(), Error> {
+fn prepare_restore(op: &mut kv::Op, level: &meridian_base::feature::ClusterLevel) -> Result<(), Error> {
     let restores = |item: &kv::Item| {
         item.condition == kv::Condition::Absent
             && !item.key.is_empty()
             && matches!(&item.action, kv::Action::Put { value } if kv::is_etcd_value(value))
     };
-    let is_restore = matches!(op, kv::Op::Single(_) | kv::Op::Batch(_)) && op.items().iter().all(restores);
-    if is_restore { Ok(()) } else { Err(only_for_etcd()) }
+    let items = match op {
+        kv::Op::Single(item) => std::slice::from_mut(item),
+        kv::Op::Batch(items) => items,
+        _ => return Err(only_for_etcd()),
+    };
+    if !items.iter().all(restores) {
+        return Err(only_for_etcd());
+    }
+
+    if level.is_at_least(SMALL_REVISIONS) {
+        items.iter_mut().for_each(|item| item.condition = kv::Condition::Lacking);
+    }
+    Ok(())
 }
 
 /// The most bytes of previous rows that the answer to a write may have.

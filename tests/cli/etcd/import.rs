@@ -24,7 +24,8 @@ fn an_encrypted_etcd_keeps_its_revisions_and_leases() {
     let url = format!("https://{}", free_address("127.0.79.1"));
     // The tokens expire while the import waits for `--idle`.
     let flags = "--cert-file certs/node/tls.crt --key-file certs/node/tls.key --client-cert-auth \
-                 --trusted-ca-file certs/node/ca.crt --auth-token jwt,priv-key=password,sign-method=HS256,ttl=2s";
+                 --trusted-ca-file certs/node/ca.crt --auth-token jwt,priv-key=password,sign-method=HS256,ttl=2s \
+                 --max-txn-ops 10000";
     let as_root = "--cacert certs/node/ca.crt --cert certs/users/root/tls.crt --key certs/users/root/tls.key";
     let etcd = setup.etcd_with(flags, &url, as_root);
     setup.transact(&etcd, puts(5_000));

@@ -4,6 +4,7 @@ mod import;
 mod rights;
 mod setup;
 mod switch;
+mod way_back;
 
 use super::wait_until;
 use serde_json::Value;

@@ -159,7 +159,7 @@ fn add_users(root: &Caller, run: impl Fn(&str)) {
 fn imported_users_get_the_answers_of_etcd_or_a_warning() {
     let setup = Setup::with(tempfile::tempdir().unwrap(), "--nodes 1");
     let address = free_address("127.0.79.17");
-    let etcd = setup.etcd("data", "one", &address);
+    let etcd = setup.etcd_with("--data-dir data", &format!("http://{address}"), "");
     let theirs = Caller { address: address.clone(), token: String::new() };
     add_users(&theirs, |words| drop(setup.etcdctl(&etcd.flags, words).unwrap()));
     fs::write(setup.dir.path().join("password"), "secret").unwrap();

@@ -48,6 +48,19 @@ impl Setup {
         Self { _cluster: cluster, dir, nodes, store: format!("--endpoints {port}") }
     }
 
+    /// One node with these flags of `meridian start`. In them, `PORT` stands for the address of the default store.
+    pub(super) fn of_node(host: &str, flags: &str) -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let [nodes, port] =
+            [0; 2].map(|_| TcpListener::bind((host, 0)).unwrap()).map(|port| port.local_addr().unwrap().to_string());
+        let line =
+            format!("meridian start --data node --listen {nodes} --http 127.0.0.1:0 {}", flags.replace("PORT", &port));
+        let node = Running(command(dir.path(), &line).stderr(Stdio::null()).spawn().unwrap());
+        let setup = Self { _cluster: node, dir, nodes, store: format!("--endpoints {port}") };
+        wait_until("the node starts", || setup.meridian("init --replicas 1").is_ok());
+        setup
+    }
+
     pub(super) fn meridian(&self, words: &str) -> Result<String, String> {
         run(self.dir.path(), &format!("meridian {words} --endpoints {}", self.nodes))
     }
@@ -59,7 +72,7 @@ impl Setup {
     /// Starts an etcd with the folder `data`. Its cluster id follows from `cluster`.
     pub(super) fn etcd(&self, data: &str, cluster: &str, address: &str) -> Etcd {
         self.etcd_with(
-            &format!("--data-dir {data} --initial-cluster-token {cluster}"),
+            &format!("--data-dir {data} --initial-cluster-token {cluster} --max-txn-ops 10000"),
             &format!("http://{address}"),
             "",
         )
@@ -68,7 +81,7 @@ impl Setup {
     pub(super) fn etcd_with(&self, flags: &str, url: &str, client_flags: &str) -> Etcd {
         let line = format!(
             "etcd {flags} --listen-client-urls {url} --advertise-client-urls {url} --listen-peer-urls http://127.0.0.1:0 \
-             --heartbeat-interval 10 --election-timeout 100 --max-txn-ops 10000 --bcrypt-cost 4"
+             --heartbeat-interval 10 --election-timeout 100 --bcrypt-cost 4"
         );
         self.serve(&line, format!("--endpoints {url} {client_flags}"))
     }

@@ -18,7 +18,7 @@ fn missing(result: &Value) -> Vec<&str> {
 fn a_store_is_safe_only_if_somebody_reaches_all_its_keys() {
     let setup = Setup::new();
     let address = free_address("127.0.79.11");
-    let etcd = setup.etcd("data", "one", &address);
+    let etcd = setup.etcd_with("--data-dir data", &format!("http://{address}"), "");
     setup.transact(&etcd, ["put /a/1 one", "put /b/1 two"].map(str::to_owned));
     let import = |store: &str| format!("{address} --store {store} --idle 0s");
 
@@ -55,7 +55,7 @@ fn a_store_is_safe_only_if_somebody_reaches_all_its_keys() {
 fn a_client_of_the_default_store_keeps_its_name() {
     let setup = Setup::with(tempfile::tempdir().unwrap(), "--nodes 1");
     let address = free_address("127.0.79.12");
-    let etcd = setup.etcd("data", "one", &address);
+    let etcd = setup.etcd_with("--data-dir data", &format!("http://{address}"), "");
     for user in ["neighbour", "other"] {
         setup.etcdctl(&etcd.flags, &format!("user add {user}:secret")).unwrap();
     }
@@ -78,7 +78,7 @@ fn a_client_of_the_default_store_keeps_its_name() {
 fn the_holder_of_a_lock_is_found_although_it_writes_nothing() {
     let setup = Setup::new();
     let address = free_address("127.0.79.13");
-    let etcd = setup.etcd("data", "one", &address);
+    let etcd = setup.etcd_with("--data-dir data", &format!("http://{address}"), "");
     let hold = |name: &str, ttl_s: u32| {
         let line = format!("etcdctl {} lock {name} --ttl {ttl_s}", etcd.flags);
         let (holder, mut lines) = Running::start(command(setup.dir.path(), &line));
@@ -103,7 +103,7 @@ fn the_holder_of_a_lock_is_found_although_it_writes_nothing() {
 fn keys_that_go_with_their_lease_during_the_last_step_are_counted() {
     let setup = Setup::new();
     let address = free_address("127.0.79.14");
-    let etcd = setup.etcd("data", "one", &address);
+    let etcd = setup.etcd_with("--data-dir data", &format!("http://{address}"), "");
     // The import waits half of this TTL for a holder.
     let lease = setup.grant(&etcd, 50);
     setup.etcdctl(&etcd.flags, &format!("put short yes --lease {lease}")).unwrap();

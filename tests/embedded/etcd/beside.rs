@@ -161,7 +161,9 @@ pub(super) async fn post(address: SocketAddr, path: &str, more_head: &str, body:
             }
             return (text[9..12].parse().unwrap(), object);
         }
-        assert!(count > 0, "{text}");
+        if count == 0 {
+            return (text[9..12].parse().unwrap(), text.split_once("\r\n\r\n").unwrap().1.into());
+        }
     }
 }
 
@@ -285,7 +287,7 @@ mod real_clock {
             ("/v3/kv/put", "", "key=a", 400, "no JSON object"),
             ("/v3/kv/put", "origin: http://example.com\r\n", r#"{"key":"YQ=="}"#, 400, "web page"),
             ("/v3/auth/disable", "", "{}", 501, "meridian user"),
-            ("/v3/maintenance/snapshot", "", "{}", 501, "meridian backup"),
+            ("/v3/maintenance/transfer-leadership", "", "{}", 501, "meridian node drain"),
         ] {
             let (found, error) = post(port, path, head, body).await;
             assert!(found == status && error["message"].as_str().unwrap().contains(text), "{path} {body}: {error}");

@@ -3,11 +3,15 @@
 mod beside;
 mod console;
 mod elections;
+mod forms;
+mod limits;
+mod monitoring;
 mod neighbours;
 mod operations;
 mod port;
 mod requests;
 mod restores;
+mod snapshots;
 mod stores;
 pub(crate) mod support;
 mod users;

@@ -23,7 +23,7 @@ use tokio::{
 };
 
 /// One node with the stores `a` and `b`, each at a port of its own.
-async fn two_stores(config: NodeConfig) -> (Cluster, [SocketAddr; 2]) {
+pub(super) async fn two_stores(config: NodeConfig) -> (Cluster, [SocketAddr; 2]) {
     let etcd_listen = ["a", "b"].map(|store| format!("127.0.0.1:0={store}").parse().unwrap()).into();
     let cluster = Cluster::start_with(1, 1, NodeConfig { etcd_listen, ..config }).await;
     for name in ["_etcd.a", "_etcd.b"] {
@@ -37,7 +37,7 @@ fn with_rate(requests_per_s: u64) -> NodeConfig {
     NodeConfig { etcd_store_requests_per_s: Some(requests_per_s), ..with_port() }
 }
 
-async fn fill(caller: &Caller, keys: usize, value_bytes: usize) {
+pub(super) async fn fill(caller: &Caller, keys: usize, value_bytes: usize) {
     let put = |number: usize| {
         let put = pb::PutRequest {
             key: bytes(&format!("k{number:07}")),

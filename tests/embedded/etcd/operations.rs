@@ -389,7 +389,7 @@ mod real_clock {
         assert!(watching.next().await.unwrap().created);
         let missing = RestoreOptions { missing: true, ..RestoreOptions::default() };
         backup::restore(&connected(&cluster).await, &target, &manifest, &missing, &progress).await.unwrap();
-        assert!(watching.next().await.unwrap().compact_revision > 1_000_000_000);
+        assert!(watching.next().await.unwrap().compact_revision > 7);
         assert_eq!(caller.read(range("a", "c")).await.unwrap().kvs, saved);
     }
 }

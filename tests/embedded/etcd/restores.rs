@@ -8,6 +8,7 @@ use crate::support::{Cluster, PATIENCE, virtual_time};
 use meridian::{
     backup::{self, BackupError, Connected, CreateOptions, Manifest, Progress, RestoreOptions, Restored, Target},
     error::Reason,
+    etcd::{Method, pb},
     node::config::{Limits, NodeConfig},
 };
 
@@ -15,17 +16,17 @@ pub(super) async fn connected(cluster: &Cluster) -> Connected {
     Connected { client: cluster.client().await, deadline: PATIENCE, patience: PATIENCE }
 }
 
-struct Saved(Target, Manifest);
+pub(super) struct Saved(Target, Manifest);
 
 impl Saved {
-    async fn of(cluster: &Cluster) -> Self {
+    pub(super) async fn of(cluster: &Cluster) -> Self {
         let (target, progress) = (Target::in_memory(), Progress::default());
         let manifest = backup::create(&connected(cluster).await, &target, &CreateOptions::default(), &progress).await;
         Self(target, manifest.unwrap())
     }
 
     /// Restores `_etcd` under this name.
-    async fn restore(&self, cluster: &Cluster, name: &str, missing: bool) -> Result<Restored, BackupError> {
+    pub(super) async fn restore(&self, cluster: &Cluster, name: &str, missing: bool) -> Result<Restored, BackupError> {
         let (keyspaces, rename) = (vec!["_etcd".into()], Some(name.into()));
         let options = RestoreOptions { keyspaces, rename, missing, ..RestoreOptions::default() };
         Ok(backup::restore(&connected(cluster).await, &self.0, &self.1, &options, &Progress::default())
@@ -75,13 +76,40 @@ async fn each_restore_of_one_backup_has_higher_revisions_and_watches_begin_at_on
     for (saved, missing) in [(&first, false), (&first, true), (&without_rows, false), (&first, false)] {
         go_back(saved, missing).await;
     }
-    // The keys of this backup are so new that the jump above them leads beyond the clock.
     let second = Saved::of(&cluster).await;
     for missing in [false, true, false] {
         go_back(&second, missing).await;
     }
     assert_eq!(second.restore(&cluster, "_etcd", true).await.unwrap().written, 0);
     assert_eq!(revision(caller).await, seen, "a restore that writes nothing ends no watch");
+    assert!(seen < i32::MAX.into(), "{seen} after seven drops");
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_revision_jumps_only_if_the_highest_one_is_unknown() {
+    let _time = virtual_time();
+    let (cluster, callers) = start(1).await;
+    let lose_key = async |caller: &Caller| {
+        let delete = pb::DeleteRangeRequest { key: "lost".into(), ..Default::default() };
+        caller.put("other", "", 0).await.unwrap();
+        caller.call::<pb::DeleteRangeResponse>(Method::DeleteRange, delete).await.unwrap().header.unwrap().revision
+    };
+    callers[0].put("lost", "", 0).await.unwrap();
+    let saved = Saved::of(&cluster).await;
+    let get_key_back = async |cluster: &Cluster, caller: &Caller| {
+        let before = lose_key(caller).await;
+        assert_eq!(saved.restore(cluster, "_etcd", true).await.unwrap().written, 1);
+        assert_eq!(watch_from_now(caller).await, before + 3);
+    };
+    get_key_back(&cluster, &callers[0]).await;
+
+    for (revision_jump, expected) in [(None, 50_000_000..10_i64.pow(14)), (Some(1_000), 1_002..1_010)] {
+        let (fresh, callers) = start(1).await;
+        let options = RestoreOptions { revision_jump, ..RestoreOptions::default() };
+        backup::restore(&connected(&fresh).await, &saved.0, &saved.1, &options, &Progress::default()).await.unwrap();
+        assert!(expected.contains(&revision(&callers[0]).await), "{revision_jump:?}");
+        get_key_back(&fresh, &callers[0]).await;
+    }
 }
 
 #[tokio::test(start_paused = true)]

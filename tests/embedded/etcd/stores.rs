@@ -32,7 +32,7 @@ fn address(cluster: &Cluster, node: usize, port: usize) -> std::net::SocketAddr 
 }
 
 /// Adds a user who may write a prefix of its store. Returns its headers.
-async fn tenant(cluster: &Cluster, name: &str, prefix: &'static str) -> Vec<(&'static str, String)> {
+pub(super) async fn tenant(cluster: &Cluster, name: &str, prefix: &'static str) -> Vec<(&'static str, String)> {
     let (client, keyspace) = (cluster.client().await, format!("_etcd.{name}"));
     cluster.create_split(&keyspace, &[], 1).await;
     let token = add(&client, name, &[(Right::Write, &keyspace, prefix)]).await;

@@ -32,6 +32,8 @@ pub(crate) struct Seen {
     pub(crate) log: Watched,
     pub(crate) watches: Vec<Watched>,
     pub(crate) ranges: Vec<(pb::RangeRequest, pb::RangeResponse)>,
+    /// The revision and the keys of each snapshot file.
+    pub(crate) snapshots: Vec<(i64, Vec<pb::KeyValue>)>,
     pub(crate) swaps: Vec<Swap>,
     pub(crate) deletions: Vec<(pb::DeleteRangeRequest, pb::DeleteRangeResponse)>,
     /// The values of puts that were refused for certain.
@@ -58,6 +60,11 @@ impl Seen {
         let states = self.states();
         let at = |revision: i64| &states[revision as usize];
         let mut require = |holds: bool, what: String| self.faults.extend((!holds).then_some(what));
+        for (revision, keys) in &self.snapshots {
+            // The revision of a file can be an empty one after that of its keys.
+            let mut moments = states.iter().skip(*revision as usize - 1).take(2);
+            require(moments.any(|state| state.values().eq(keys)), format!("wrong-snapshot: {revision} {keys:?}"));
+        }
         for (asked, reply) in &self.ranges {
             let all = within(
                 at(if asked.revision > 0 { asked.revision } else { revision_of(reply.header) }),

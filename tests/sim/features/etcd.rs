@@ -1,4 +1,7 @@
-//! Clients of etcd's API: random transactions, reads, compactions, leases and watches. [`crate::etcd::model`] checks the replies.
+//! Clients of etcd's API: random transactions, reads, compactions, leases, watches and snapshots. [`crate::etcd::model`] checks the replies.
+
+#[path = "../../../src/kv/tests/etcd_file.rs"]
+mod etcd_file;
 
 use super::Context;
 use crate::{
@@ -6,9 +9,10 @@ use crate::{
     world::{PATIENCE, World},
 };
 use bytes::Bytes;
+use etcd_file::EtcdFile;
 use futures_util::{
     StreamExt as _,
-    future::{join3, join5},
+    future::{join4, join5},
     stream,
 };
 use meridian_base::key::{Layout, NodeId};
@@ -72,7 +76,7 @@ pub(super) async fn prepare(context: &Context, store: &'static str) -> Arc<Clien
 
 /// Runs the clients of a random plan.
 pub(super) async fn work(clients: Arc<Clients>) {
-    let watchers = join3(clients.follow_log(0), clients.watch(), clients.compact());
+    let watchers = join4(clients.save_snapshots(), clients.follow_log(0), clients.watch(), clients.compact());
     Box::pin(join5(clients.write(), clients.write(), clients.read(), clients.hold_leases(), watchers)).await;
 }
 
@@ -271,6 +275,28 @@ impl Clients {
                 Err(fault) if fault == Fault::FUTURE_REVISION => self.fault(format!("revision-unknown: {revision}")),
                 Err(_) => {}
             }
+        }
+    }
+
+    /// Reads snapshot files, slowly.
+    async fn save_snapshots(&self) {
+        let save = |etcd: Arc<Etcd>| async move {
+            let mut pieces = etcd.export(Instant::now() + DEADLINE).await.ok()?;
+            let mut file = Vec::new();
+            while let Some(piece) = pieces.next().await {
+                file.extend_from_slice(&piece.ok()?.blob);
+                self.pause(300).await;
+            }
+            Some(EtcdFile::read(&file))
+        };
+        while self.goes_on() {
+            self.pause(6_000).await;
+            let Some(file) = self.anywhere(2 * DEADLINE, save).await.flatten() else { continue };
+            if file.keys.iter().any(|key| key.lease != 0 && !file.leases.contains(&key.lease)) {
+                self.fault(format!("wrong-snapshot: a lease is missing: {file:?}"));
+            }
+            self.world.count("etcd/snapshots");
+            self.seen().snapshots.push((file.revision, file.keys));
         }
     }
 

@@ -64,7 +64,7 @@ use tokio::task::JoinHandle;
 const SHARE: f64 = 0.25;
 
 /// Each of these must have happened in many runs together.
-pub(crate) const COUNTED: [&str; 44] = [
+pub(crate) const COUNTED: [&str; 45] = [
     "ttl/expired",
     "ttl/not-expired",
     "quota/refused",
@@ -99,6 +99,7 @@ pub(crate) const COUNTED: [&str; 44] = [
     "etcd/judged",
     "etcd-locks/taken",
     "etcd-locks/cancelled",
+    "etcd/snapshots",
     "etcd-again/remade",
     "waiting-calls/won",
     "leader-zones/chosen",

@@ -803,6 +803,10 @@ class EtcdPort:
     keyspace: str
     #: At this port, the TLS name `NAME.SUFFIX` chooses the store `_etcd.NAME`. Empty: no name does.
     tls_suffix: str
+    #: The node's setting `etcd.txn_ops_max`. 0: it has etcd's default.
+    txn_ops_max: int
+    #: The same for `etcd.request_bytes_max`.
+    request_bytes_max: int
 
 
 @dataclass(frozen=True)

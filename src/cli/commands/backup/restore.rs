@@ -52,6 +52,9 @@ pub struct Restore {
     /// Restore this many parts of each ordered keyspace at the same time; each has its own files of the backup in memory
     #[arg(long, value_name = "PARTS", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=256))]
     parallel: u16,
+    /// Raise the revision of a store of etcd's API this far above that of its newest key; it must pass all that clients have seen
+    #[arg(long, value_name = "REVISIONS", value_parser = clap::value_parser!(u64).range(1..1 << 52))]
+    revision_jump: Option<u64>,
     #[command(flatten)]
     effort: Effort,
 }
@@ -77,6 +80,7 @@ impl Restore {
             Some(range_options(&asked.part(), kind)),
             self.replicas.map(|replicas| format!(" --replicas {replicas}")),
             self.effort.rate.map(|rate| format!(" --rate {rate}")),
+            self.revision_jump.map(|jump| format!(" --revision-jump {jump}")),
             self.users.then(|| " --users".to_owned()),
             Some(place.further_options(options)),
         ];
@@ -152,6 +156,7 @@ pub(super) async fn restore(args: &Restore, options: &Options, output: &mut Outp
         target_name: target_name(&args.choice.place.target),
         rate: args.effort.rate,
         parts: args.parallel.into(),
+        revision_jump: args.revision_jump,
     };
     let (cluster, progress) = (args.effort.connect(options).await?, Progress::default());
     let (id, time) = (&manifest.summary.id, utc_text(manifest.moment().time_ms));

@@ -31,6 +31,9 @@ pub struct Recover {
     /// Only say what would be kept and what may be lost, and end with exit code 0
     #[arg(long, conflicts_with = "accept_data_loss")]
     dry_run: bool,
+    /// Raise the revision of each store of etcd's API by this much; it must pass all that clients have seen
+    #[arg(long, value_name = "REVISIONS", value_parser = clap::value_parser!(u64).range(1..1 << 52))]
+    revision_jump: Option<u64>,
 }
 
 /// Runs `meridian cluster recover`.
@@ -42,7 +45,7 @@ pub async fn run(args: &Recover, remote: &Remote, options: &Options, output: &mu
     let mut reply = admin.recover_cluster(v1::RecoverClusterRequest::default()).await?;
     if args.accept_data_loss {
         print_message(&format!("n{} stops, rewrites its replicas, and starts again", reply.survivor));
-        let done = recover(&admin, reply.map_version).await?;
+        let done = recover(&admin, reply.map_version, args.revision_jump).await?;
         // Only the survivor knows the details. A node that has just joined it may have answered.
         reply = if done.survivor == 0 { v1::RecoverClusterReply { recovered: true, ..reply } } else { done };
     }
@@ -56,11 +59,15 @@ pub async fn run(args: &Recover, remote: &Remote, options: &Options, output: &mu
 }
 
 /// Asks for the recovery again and again, until it is done or has failed.
-async fn recover(admin: &Admin, map_version: u64) -> Result<v1::RecoverClusterReply, Error> {
+async fn recover(
+    admin: &Admin,
+    map_version: u64,
+    revision_jump: Option<u64>,
+) -> Result<v1::RecoverClusterReply, Error> {
     let until = Instant::now() + RECOVERED_WITHIN;
     while Instant::now() < until {
         match admin
-            .recover_cluster(v1::RecoverClusterRequest { accept_data_loss: true, map_version })
+            .recover_cluster(v1::RecoverClusterRequest { accept_data_loss: true, map_version, revision_jump })
             .await
             .map_err(Error::from)
         {

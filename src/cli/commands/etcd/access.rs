@@ -188,6 +188,7 @@ mod tests {
             url: url.into(),
             keyspace: keyspace.into(),
             tls_suffix: tls_suffix.into(),
+            ..Default::default()
         };
         let ports = vec![
             port("https://n1:1", "", ""),

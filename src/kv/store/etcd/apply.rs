@@ -12,9 +12,10 @@ use super::{
     view::EtcdView,
 };
 use crate::{
+    condition::Condition,
     etcd::{
-        Etcd, EtcdLease, REVISION_JUMP, etcd_revision_after_copy,
-        value::{Copier, Value, expiry_with},
+        Etcd, EtcdLease, REVISION_JUMP, Revisions, etcd_revision_after_copy,
+        value::{Copier, ETCD_REVISION_MAX, Value, expiry_with},
     },
     item::{Action as RowAction, Item},
     store::Store,
@@ -90,15 +91,25 @@ impl Store {
 
     /// Lets the store go on at `now_ms` from a data directory, of which there may be other copies. A partition that is not
     /// the store yet becomes it. This is no log entry, so it is only for the first replica of a new group.
-    pub fn resume_etcd(&mut self, now_ms: u64) {
+    ///
+    /// `jump` is the operator's choice of how far the revision rises.
+    pub fn resume_etcd(&mut self, now_ms: u64, jump: Option<u64>) {
         let mut copied_ms = self.state.last_version >> VERSION_COUNTER_BITS;
         if self.etcd().is_none() {
             self.open_etcd();
             copied_ms = now_ms;
         }
-        self.next_version();
-        // `reset_bounds` has made the jump already.
-        self.advance_etcd(|now| etcd_revision_after_copy(now - REVISION_JUMP, copied_ms, now_ms).cast_signed());
+
+        // The jump of `reset_bounds` is replaced. No client has seen it.
+        let version = self.next_version();
+        let etcd = self.state.extra.as_mut().and_then(|extra| extra.etcd.as_mut()).expect(IS_OPEN);
+        let known = (etcd.revisions.last() - REVISION_JUMP).max(1);
+        let revision = match jump {
+            Some(jump) => known.unsigned_abs().saturating_add(jump).min(ETCD_REVISION_MAX - 1),
+            None => etcd_revision_after_copy(known, copied_ms, now_ms),
+        };
+        etcd.compacted = revision.cast_signed().max(known + 1);
+        etcd.revisions = Revisions::new(etcd.compacted, version);
     }
 
     /// Notes that an ordinary write was applied. In the store, it has restored rows from a backup. They have no events, so all
@@ -108,7 +119,9 @@ impl Store {
             RowAction::Put { value } => Value::read(value).map(|value| value.modified),
             _ => None,
         };
-        self.advance_etcd(|now| (now + 1).max(items.iter().filter_map(modified).max().unwrap_or(0) + REVISION_JUMP));
+        let newest = items.iter().filter_map(modified).max().unwrap_or(0);
+        let jump = if items.iter().all(|item| item.condition == Condition::Lacking) { 0 } else { REVISION_JUMP };
+        self.advance_etcd(|now| (now + 1).max(newest + jump));
     }
 
     /// Raises the revision of the store, if this partition is the store. `to` gets the current one.

@@ -38,7 +38,9 @@ impl EtcdView<'_> {
             Request::RequestTxn(nested) => self.keys_of_txn(nested, most),
             Request::RequestPut(_) => 0,
         });
-        let mut keys = 0;
+        // Single keys add up to much only beyond the default limit.
+        let named = txn.compare.len().max(txn.success.len()).max(txn.failure.len());
+        let mut keys = named.saturating_sub(meridian_etcd::TXN_OPS_MAX) as u64;
         for more in compared.chain(operated) {
             keys += more;
             if keys > most {

@@ -10,6 +10,7 @@
 //! | `candidates` | decides what a call of a lock or an election does |
 //! | `effort` | estimates the work of a write |
 //! | `apply` | applies a write |
+//! | `export` | reads all keys at one moment, as a snapshot file of etcd |
 //! | `import` | writes keys and leases as another etcd has them |
 
 mod apply;
@@ -17,11 +18,13 @@ mod branches;
 mod candidates;
 mod effort;
 mod events;
+mod export;
 mod import;
 mod range;
 mod read;
 mod view;
 
 pub use events::{EventBudget, EventFilter};
+pub use export::EtcdExport;
 pub use read::EtcdRead;
 pub use view::EtcdView;

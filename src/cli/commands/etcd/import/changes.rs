@@ -105,13 +105,13 @@ impl Changes {
             } else {
                 self.expired.get_or_insert_with(|| (0, printable(&key.key))).0 += 1;
             }
-            if Import::fits(&key) {
+            if Import::fits(&key, target.request_bytes_max) {
                 target.change(if is_deletion { deletion(key.key) } else { key }).await?;
             } else if !is_deletion {
                 progress.say(&format!("warning: {} is too large for a store, and is left out", printable(&key.key)));
                 // The store may have an earlier, smaller value.
                 let earlier = deletion(key.key);
-                if Import::fits(&earlier) {
+                if Import::fits(&earlier, target.request_bytes_max) {
                     target.change(earlier).await?;
                 }
             }

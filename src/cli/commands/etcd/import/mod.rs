@@ -12,7 +12,7 @@
 //! | `leases`, `saved`, `users` | copy the leases, and the users and roles |
 //! | `holders` | finds clients that still renew a lease |
 //! | `steps` | puts these in order |
-//! | `protection`, `verdict`, `differences` | decide whether the clients can switch, and name the rights that differ |
+//! | `protection`, `limits`, `verdict`, `differences` | decide whether the clients can switch, and name the rights that differ |
 //! | `report` | prints the result |
 //! | `progress` | shows how far they are |
 
@@ -21,6 +21,7 @@ mod connect;
 mod differences;
 mod holders;
 mod leases;
+mod limits;
 mod pass;
 mod progress;
 mod protection;
@@ -75,7 +76,7 @@ pub struct Import {
     // Kubernetes and Patroni write at least every 10 s while they run.
     #[arg(long, value_name = "DURATION", value_parser = patience, default_value = "12s", conflicts_with = "follow")]
     idle: Duration,
-    /// Open the store although it lacks keys above 64 KiB, or above 1.5 MiB with their values
+    /// Open the store although it lacks keys above 64 KiB, or above `etcd.request_bytes_max` with their values
     #[arg(long)]
     skip_oversized: bool,
     /// Copy a user under another name, such as root=t1-root; can be repeated
@@ -128,7 +129,14 @@ pub(super) async fn run(args: &Import, store: String, options: &Options, output:
 
 async fn work(args: &Import, steps: &mut Steps<'_>) -> Result<Report, Failure> {
     let protection = Protection::of(steps.source, &args.source).await?;
+    let mut higher = limits::HigherLimits::default();
+    if let Some(access) = steps.target.access().await? {
+        steps.target.request_bytes_max = limits::REQUEST_BYTES.here(&access) as usize;
+        higher = limits::compare(steps.source, &access).await?;
+    }
+    higher.missing.iter().for_each(|missing| steps.progress.say(&format!("warning: {}", report::text_of(missing))));
     warn_before_copy(args, steps, protection).await?;
+
     if args.follow {
         match steps.follow().await? {}
     }
@@ -136,7 +144,7 @@ async fn work(args: &Import, steps: &mut Steps<'_>) -> Result<Report, Failure> {
     if steps.oversized.count > 0 && !args.skip_oversized {
         return Err(Failure::ConditionNotMet(format!(
             "not safe to switch: a store cannot hold {}. Delete them in the etcd, or add --skip-oversized",
-            steps.oversized.text()
+            steps.oversized.text(&steps.target)
         )));
     }
     steps.stay_idle(&mut changes, idle_since + args.idle).await?;
@@ -153,6 +161,8 @@ async fn work(args: &Import, steps: &mut Steps<'_>) -> Result<Report, Failure> {
     steps.open(&mut changes).await?;
     report.source_revision = changes.revision;
     report.expired = changes.expired;
+    report.missing.extend(higher.missing);
+    report.limit_warnings = higher.warnings;
     Ok(report)
 }
 

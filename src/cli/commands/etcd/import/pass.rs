@@ -52,10 +52,11 @@ impl Oversized {
     }
 
     /// Names them in a sentence.
-    pub(super) fn text(&self) -> String {
+    pub(super) fn text(&self, target: &Target) -> String {
         let more = if self.count > self.names.len() as u64 { ", …" } else { "" };
         format!(
-            "keys above 64 KiB, or above 1.5 MiB with their values ({}): {}{more}",
+            "keys above 64 KiB, or above {} with their values ({}): {}{more}",
+            crate::output::partition_table::size(target.request_bytes_max.min(meridian_etcd::ROW_BYTES_MAX) as u64),
             self.count,
             self.names.join(", ")
         )
@@ -183,7 +184,7 @@ async fn settle(
     target: &mut Target,
     pass: &mut Pass,
 ) -> Result<(), Failure> {
-    if let Some(oversized) = their.take_if(|their| !Import::fits(their)) {
+    if let Some(oversized) = their.take_if(|their| !Import::fits(their, target.request_bytes_max)) {
         pass.oversized.add(&oversized);
     }
     let change = match (their, ours) {

@@ -30,7 +30,8 @@ pub(super) struct Report {
     pub(super) expired: Option<(u64, String)>,
     users: Plan,
     access: Option<Access>,
-    missing: Vec<Missing>,
+    pub(super) missing: Vec<Missing>,
+    pub(super) limit_warnings: Vec<String>,
     changes_for_others: Vec<String>,
     differences: Vec<Difference>,
     /// The leases without a lock whose holders may still live.
@@ -72,7 +73,7 @@ impl Report {
     fn not_copied(&self, steps: &Steps<'_>) -> Vec<String> {
         let mut not_copied = vec![format!("the history before revision {}", self.source_revision)];
         if steps.oversized.count > 0 {
-            not_copied.push(steps.oversized.text());
+            not_copied.push(steps.oversized.text(&steps.target));
         }
         if !self.users.users.is_empty() {
             not_copied
@@ -83,7 +84,7 @@ impl Report {
     }
 
     fn warnings(&self, Target { name, state, .. }: &Target) -> Vec<String> {
-        let mut warnings = Vec::new();
+        let mut warnings = self.limit_warnings.clone();
         if state.revision != self.source_revision {
             warnings.push(format!(
                 "{name} had a higher revision than the etcd, so it goes on from {} instead of {}. The keys keep their \

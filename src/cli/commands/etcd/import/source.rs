@@ -118,6 +118,15 @@ impl Source {
         self.insist(async |session| session.call(method, request).await).await
     }
 
+    /// Sends a transaction that may exceed a limit. gRPC refuses a long message with a code after which other calls are repeated.
+    pub(super) async fn try_limit(&self, txn: &pb::TxnRequest) -> Result<Result<(), Status>, Failure> {
+        let attempt = async |session: &Session| match session.call::<_, pb::TxnResponse>("KV/Txn", txn).await {
+            Err(status) if status.code() == Code::ResourceExhausted => Ok(Err(status)),
+            answer => answer.map(|_| Ok(())),
+        };
+        Ok(self.insist(attempt).await?.flatten())
+    }
+
     /// Checks that an answer comes from the same cluster as all others.
     pub(super) fn check_cluster(&self, header: Option<pb::ResponseHeader>) -> Result<(), Failure> {
         let Some(pb::ResponseHeader { cluster_id: now, .. }) = header else { return Ok(()) };

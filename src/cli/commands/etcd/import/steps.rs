@@ -45,7 +45,7 @@ impl Steps<'_> {
         loop {
             if let Some(revision) = self.pass(self.source.revision().await?, "copying").await?.revision {
                 if self.oversized.count > 0 {
-                    self.progress.say(&format!("warning: not copied: {}", self.oversized.text()));
+                    self.progress.say(&format!("warning: not copied: {}", self.oversized.text(&self.target)));
                 }
                 self.follow_from(revision).await?;
             }

@@ -35,6 +35,8 @@ pub(super) struct Target {
     /// The keys that were written or deleted.
     pub(super) written: u64,
     pub(super) patience: Duration,
+    /// Larger keys with their values are not copied, because no client could write them again.
+    pub(super) request_bytes_max: usize,
     source_cluster_id: u64,
     /// The changes that are not written yet: the latest of each key.
     batch: BTreeMap<Bytes, pb::KeyValue>,
@@ -52,7 +54,17 @@ impl Target {
     ) -> Result<Self, Failure> {
         let state = v1::ImportEtcdReply::default();
         let batch = BTreeMap::new();
-        let mut target = Self { remote, name, state, written: 0, patience, source_cluster_id, batch, batch_bytes: 0 };
+        let mut target = Self {
+            remote,
+            name,
+            state,
+            written: 0,
+            patience,
+            request_bytes_max: meridian_etcd::REQUEST_BYTES_MAX,
+            source_cluster_id,
+            batch,
+            batch_bytes: 0,
+        };
         target.send(v1::ImportEtcdRequest { begins: Some(begin), ..Default::default() }).await?;
         Ok(target)
     }

@@ -27,7 +27,7 @@ pub(super) struct Missing {
 }
 
 impl Missing {
-    fn new(kind: &'static str, why: String, commands: impl IntoIterator<Item = String>) -> Self {
+    pub(super) fn new(kind: &'static str, why: String, commands: impl IntoIterator<Item = String>) -> Self {
         Self { kind, why, commands: commands.into_iter().collect() }
     }
 

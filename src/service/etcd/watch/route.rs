@@ -1,22 +1,23 @@
-//! Serves a stream of watches from this node's replica, or [relays](super::relay) it from a node that has one.
+//! Serves a stream of watches from this node's replica, or [relays](crate::etcd::relay) it from a node that has one.
 //!
 //! The node of the client checks the rights in both cases. When the replica goes, the stream ends with `Unavailable`. etcd's
 //! clients then open another one, and resume each watch behind its last event.
 
 use super::{
+    stream::{Replies, Requests, StreamOptions},
+    watches::keys_of,
+};
+use crate::etcd::{
     forwarding::Call,
-    relay::{self, Ask, CheckedRequest, Inlet, OpenWatch, Outlets},
+    relay::{self, Ask, CheckedRequest, OpenWatch, Outlets},
     replica::{Replica, members_of, not_open, store_of},
     service::Etcd,
-    watch_stream::{Replies, Requests, StreamOptions},
-    watches::keys_of,
 };
 use futures_util::{
     StreamExt as _, TryStreamExt as _,
     stream::{self, BoxStream},
 };
 use meridian_base::key::{NodeId, PartitionId, Span};
-use meridian_env as env;
 use meridian_etcd::{
     Fault,
     pb::{self, watch_request::RequestUnion},
@@ -24,13 +25,8 @@ use meridian_etcd::{
 use meridian_proto::frame::{self, PREFIX_BYTES};
 use prost::Message as _;
 use std::{sync::Arc, time::Duration};
-use tokio::{
-    sync::mpsc,
-    time::{Instant, sleep},
-};
+use tokio::{sync::mpsc, time::Instant};
 
-/// The pause before another member is asked for a stream.
-const RETRY_AFTER: Duration = Duration::from_millis(100);
 /// Most requests that wait for a relayed stream at its replica.
 const REQUESTS_WAITING_MAX: usize = 4;
 
@@ -108,19 +104,7 @@ impl Etcd {
         let places =
             places.map_err(|_full| Fault::exhausted("too many streams of watches at a node without a replica"))?;
         let open = OpenWatch { store: self.name.to_string(), progress_ms: progress_every.as_millis() as u64 };
-        let mut is_repeated = false;
-        let inlet = loop {
-            let opening = async {
-                let inlet = Inlet::new(&self.node, self.guess_node(store, is_repeated)?, env::random_u64());
-                relay::ask(&self.node, inlet.from, inlet.id, Ask::Watch(open.clone())).await.map(|_| inlet)
-            };
-            match opening.await {
-                Ok(inlet) => break inlet,
-                Err(fault) if Instant::now() + RETRY_AFTER >= deadline => return Err(fault),
-                Err(_) => is_repeated = true,
-            }
-            sleep(RETRY_AFTER).await;
-        };
+        let inlet = self.open_inlet(store, Ask::Watch(open), deadline).await?;
         let (node, from, id) = (Arc::clone(&self.node), inlet.from, inlet.id);
         let failed_pushes = requests.try_filter_map(move |request| {
             let node = Arc::clone(&node);
@@ -137,7 +121,7 @@ impl Etcd {
 
     /// Opens a stream for a client of another node. It always requires a leader, because that client cannot choose another replica
     /// if this one is cut off.
-    pub(super) fn watch_for(
+    pub(in crate::etcd) fn watch_for(
         self: Arc<Self>,
         member: NodeId,
         id: u64,

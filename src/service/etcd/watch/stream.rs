@@ -3,12 +3,12 @@
 //! The stream has no task of its own. It reads events only when the client has taken the earlier ones, so a slow client costs no
 //! memory: its watches fall behind, and at worst end as compacted.
 
-use super::{
+use super::watches::Watches;
+use crate::etcd::{
     health::NO_LEADER_MAX,
     relay::CheckedRequest,
     replica::{Replica, store_of},
     service::{Etcd, wait_for_writes},
-    watches::Watches,
 };
 use futures_util::{
     StreamExt as _,
