@@ -25,7 +25,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 sys.path.insert(0, str(Path(__file__).parents[2] / "clients/conformance"))
 from runner import nodes as conformance  # noqa: E402
@@ -36,6 +36,7 @@ PATIENCE_S = 180
 MAPS = "/api/v1/namespaces/trial/configmaps"
 DEPLOYMENTS, PODS_EACH = 20, 5
 Objects = dict[str, Any]
+Found = TypeVar("Found")
 
 
 def say(text: str) -> None:
@@ -47,7 +48,7 @@ def require(holds: bool, what: str) -> None:
         sys.exit(f"error: this does not hold: {what}")
 
 
-def eventually(what: str, look: Callable[[], Any]) -> Any:
+def eventually(what: str, look: Callable[[], Found]) -> Found:
     until = time.monotonic() + PATIENCE_S
     while not (found := look()):
         require(time.monotonic() < until, what)
@@ -76,6 +77,12 @@ def meridian(line: str) -> str:
     with open("commands.log", "a") as log:
         done = subprocess.run([MERIDIAN, *line.split()], stdout=subprocess.PIPE, stderr=log, text=True, check=False)
     return done.stdout if done.returncode == 0 else ""
+
+
+def make_keys() -> None:
+    """Writes the certificates and the signing key of service accounts into the current folder."""
+    require(bool(meridian("cert new certs 127.0.0.1") and meridian("cert user certs kube-apiserver")), "certificates are made")
+    subprocess.run(["openssl", "genrsa", "-out", "accounts.key", "2048"], check=True, capture_output=True)
 
 
 class Nodes:
@@ -108,7 +115,7 @@ class Nodes:
 class Kubernetes:
     """The API server and the controllers."""
 
-    def __init__(self, stack: ExitStack, store_flags: str) -> None:
+    def __init__(self, stack: ExitStack, store_flags: str, controller_flags: str = "") -> None:
         self.address, self.token, self.local = free_address(), secrets.token_hex(16), threading.local()
         Path("tokens.csv").write_text(f"{self.token},admin,admin,system:masters\n")
         start(stack, "apiserver", f"""kube-apiserver {store_flags} --bind-address=127.0.0.1 --advertise-address=127.0.0.1
@@ -117,13 +124,15 @@ class Kubernetes:
             --service-account-issuer=trial --service-account-key-file=accounts.key --service-account-signing-key-file=accounts.key
             --etcd-compaction-interval=20s --event-ttl=30s""")  # fmt: skip
         self.call("GET", "/readyz")
+        authority = str(Path("certs/node/ca.crt").resolve())
         Path("kubeconfig").write_text(json.dumps({
             "apiVersion": "v1", "kind": "Config", "current-context": "it",
-            "clusters": [{"name": "it", "cluster": {"server": f"https://{self.address}", "certificate-authority": "certs/node/ca.crt"}}],
+            "clusters": [{"name": "it", "cluster": {"server": f"https://{self.address}", "certificate-authority": authority}}],
             "users": [{"name": "it", "user": {"token": self.token}}],
             "contexts": [{"name": "it", "context": {"cluster": "it", "user": "it"}}],
         }))  # fmt: skip
-        start(stack, "controllers", "kube-controller-manager --kubeconfig=kubeconfig --secure-port=0 --leader-elect=false")
+        start(stack, "controllers", f"""kube-controller-manager {controller_flags} --kubeconfig=kubeconfig
+            --secure-port=0 --leader-elect=false""")  # fmt: skip
 
     def send(self, method: str, path: str, body: Any = None) -> http.client.HTTPResponse:
         if not hasattr(self.local, "connection"):
@@ -132,7 +141,8 @@ class Kubernetes:
         kind = "application/merge-patch+json" if method == "PATCH" else "application/json"
         headers = {"authorization": f"Bearer {self.token}", "content-type": kind}
         self.local.connection.request(method, path, body and json.dumps(body), headers)
-        return self.local.connection.getresponse()
+        response: http.client.HTTPResponse = self.local.connection.getresponse()
+        return response
 
     def call(self, method: str, path: str, body: Any = None) -> bytes:
         """Repeats a request until it has had its effect."""
@@ -250,8 +260,7 @@ def main() -> None:
     folder = tempfile.mkdtemp(prefix="meridian-kubernetes-")
     os.chdir(folder)
     say(f"logs are in {folder}")
-    require(bool(meridian("cert new certs 127.0.0.1") and meridian("cert user certs kube-apiserver")), "certificates are made")
-    subprocess.run(["openssl", "genrsa", "-out", "accounts.key", "2048"], check=True, capture_output=True)
+    make_keys()
     say("on Meridian")
     ours = on_meridian(count)
     say("on etcd")
