@@ -5,7 +5,11 @@ use crate::{
     features::{etcd::DEADLINE, etcd_calls::Anybody},
     world::{PATIENCE, Settings, World, eventually, simulate},
 };
-use futures_util::future::{join, join_all};
+use futures_util::{
+    StreamExt as _,
+    future::{join, join_all},
+    stream,
+};
 use meridian_base::key::Layout;
 use meridian_etcd::{
     Fault, Method, candidates,
@@ -13,12 +17,13 @@ use meridian_etcd::{
 };
 use meridian_log::memory::Lose;
 use meridian_placement::{Command, SplitPoints};
-use meridian_service::etcd::{Etcd, elections as etcd_elections};
+use meridian_service::etcd::{Etcd, WatchOptions, elections as etcd_elections};
 use prost::Message;
 use std::{sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep, timeout};
 
 crate::scenarios! {
+    a_watch_that_requires_a_leader_opens_during_an_election,
     a_waiter_keeps_its_place_and_a_cancelled_one_leaves_through_an_outage,
     serializable_reads_go_to_the_member_that_answers,
     a_new_member_without_rows_answers_no_serializable_read_itself,
@@ -215,5 +220,28 @@ fn sorted_ranges_pay_for_the_keys_that_they_read() {
         // Ten times 5,000 keys count as 49 requests.
         let sorted = time_of(pb::RangeRequest { sort_target: SortTarget::Mod.into(), ..first }).await;
         assert!((4.0..5.5).contains(&sorted.as_secs_f64()), "{sorted:?}");
+    });
+}
+
+fn a_watch_that_requires_a_leader_opens_during_an_election() {
+    simulate(1, Settings::default(), async |world| {
+        let store = Store::of(world.clone()).await;
+        let id = world.partition_of(STORE);
+        let open = async |n| {
+            let options =
+                WatchOptions { requires_leader: true, progress_every: DEADLINE, may_read: Box::new(|_| true) };
+            world.on(n, store.at(n).watch(stream::pending().boxed(), options, Instant::now() + DEADLINE)).await
+        };
+        let campaigns = |n: &u64| world.node(*n).partition(id).unwrap().group().status().leader.is_none();
+
+        world.isolate(store.members[0], Way::Both);
+        let until = Instant::now() + PATIENCE;
+        while !store.members[1..].iter().any(campaigns) {
+            assert!(Instant::now() < until, "no election was seen");
+            sleep(Duration::from_millis(1)).await;
+        }
+        let mut replies = open(store.members[1..].iter().copied().find(campaigns).unwrap()).await.unwrap();
+        assert!(timeout(2 * DEADLINE, replies.next()).await.is_err(), "the stream stays open");
+        assert_eq!(open(store.members[0]).await.err(), Some(Fault::NO_LEADER));
     });
 }

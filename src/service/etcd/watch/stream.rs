@@ -63,7 +63,8 @@ impl Etcd {
         options: StreamOptions,
     ) -> Result<Replies, Fault> {
         let now = Instant::now();
-        if options.requires_leader && replica.leader().is_none() {
+        // During an election, the stream opens and waits as others do. After `no leader`, the Go client gives its watches up.
+        if options.requires_leader && self.node.liveness().quorum_lost(&replica.partition.group().status().voters) {
             return Err(Fault::NO_LEADER);
         }
         replica.check_floor()?;
