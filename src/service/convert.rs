@@ -42,8 +42,9 @@ impl<'a> Rules<'a> {
             batch_items_max: 1_000,
             batch_bytes_max: meridian_etcd::ROW_BYTES_MAX + (1 << 10),
         };
-        let suffices =
-            limits.key_bytes_max >= OF_ETCD.key_bytes_max && limits.value_bytes_max >= OF_ETCD.value_bytes_max;
+        /// Enough for the rows of a store with etcd's default limit.
+        const DEFAULT_ROW_BYTES: usize = 2 << 20;
+        let suffices = limits.key_bytes_max >= OF_ETCD.key_bytes_max && limits.value_bytes_max >= DEFAULT_ROW_BYTES;
         let is_for_etcd = is_etcd_store(&keyspace.name) || !suffices && keyspace.name.contains(ETCD_COPY_SUFFIX);
         Self { kind: keyspace.kind, limits: if is_for_etcd { &OF_ETCD } else { limits } }
     }

@@ -95,15 +95,24 @@ fn is_about_limit(status: &tonic::Status) -> bool {
 pub(super) struct HigherLimits {
     /// Those that the operator can raise.
     pub(super) missing: Vec<Missing>,
-    /// Those that no setting reaches.
+    /// Those that no setting reaches, or that are unknown.
     pub(super) warnings: Vec<String>,
 }
 
-pub(super) async fn compare(source: &Source, access: &Access) -> Result<HigherLimits, Failure> {
+pub(super) async fn compare(source: &Source, access: &Access) -> HigherLimits {
     let mut found = HigherLimits::default();
     for limit @ RequestLimit { flag, variable, highest, .. } in [TXN_OPS, REQUEST_BYTES] {
         let here = limit.here(access);
-        let Some(there) = limit.above(here, source).await? else { continue };
+        let there = match limit.above(here, source).await {
+            Ok(Some(there)) => there,
+            Ok(None) => continue,
+            // A proxy or a thin link may carry all that the import needs, but no such request.
+            Err(_) => {
+                found.warnings.push(format!("the etcd's {flag} could not be found; check that it is at most {here}"));
+                continue;
+            }
+        };
+
         if there > highest {
             found.warnings.push(format!("the etcd's {flag} is above {highest}, and requests beyond that fail here"));
         }
@@ -114,5 +123,5 @@ pub(super) async fn compare(source: &Source, access: &Access) -> Result<HigherLi
             found.missing.push(Missing::new("lower_limit", why, [command]));
         }
     }
-    Ok(found)
+    found
 }

@@ -132,7 +132,7 @@ async fn work(args: &Import, steps: &mut Steps<'_>) -> Result<Report, Failure> {
     let mut higher = limits::HigherLimits::default();
     if let Some(access) = steps.target.access().await? {
         steps.target.request_bytes_max = limits::REQUEST_BYTES.here(&access) as usize;
-        higher = limits::compare(steps.source, &access).await?;
+        higher = limits::compare(steps.source, &access).await;
     }
     higher.missing.iter().for_each(|missing| steps.progress.say(&format!("warning: {}", report::text_of(missing))));
     warn_before_copy(args, steps, protection).await?;

@@ -118,10 +118,12 @@ impl Source {
         self.insist(async |session| session.call(method, request).await).await
     }
 
-    /// Sends a transaction that may exceed a limit. gRPC refuses a long message with a code after which other calls are repeated.
+    /// Sends a transaction that may exceed a limit. gRPC and proxies refuse it with codes after which other calls are repeated.
     pub(super) async fn try_limit(&self, txn: &pb::TxnRequest) -> Result<Result<(), Status>, Failure> {
         let attempt = async |session: &Session| match session.call::<_, pb::TxnResponse>("KV/Txn", txn).await {
-            Err(status) if status.code() == Code::ResourceExhausted => Ok(Err(status)),
+            Err(status) if matches!(status.code(), Code::ResourceExhausted | Code::Internal | Code::Unknown) => {
+                Ok(Err(status))
+            }
             answer => answer.map(|_| Ok(())),
         };
         Ok(self.insist(attempt).await?.flatten())
