@@ -34,6 +34,8 @@ pub enum Obstacle {
     MovingKeys = 2,
     /// A store of etcd's API is always one partition.
     EtcdStore = 3,
+    /// Many transactions would span both halves.
+    Transactions = 4,
 }
 
 /// What a pressed node tells the others.
@@ -54,6 +56,9 @@ pub struct Pressure {
     /// That partition, if there is an obstacle.
     #[prost(uint64, tag = "5")]
     pub partition: u64,
+    /// With [`Resource::Core`]: its worker threads. 0 before release 0.7.
+    #[prost(uint32, tag = "6")]
+    pub workers: u32,
 }
 
 impl Pressure {

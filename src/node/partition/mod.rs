@@ -365,7 +365,7 @@ impl Partition {
         permit: &Arc<WritePermit>,
     ) -> Result<oneshot::Receiver<ProposalResult>, Error> {
         for write in &writes {
-            self.counters.write(write.op.first_key(), write.bytes_max() as u64);
+            self.counters.write(&write.op, write.bytes_max() as u64);
         }
         let (answer, receiver) = oneshot::channel();
         self.queue.push(Proposal {

@@ -1,6 +1,7 @@
 //! Counts the requests to a partition.
 
 use bytes::Bytes;
+use meridian_kv::Op;
 use meridian_placement::planner::splits::SAMPLES_MAX;
 use parking_lot::Mutex;
 use std::{
@@ -23,40 +24,59 @@ pub struct TrafficCounters {
     bytes: AtomicU64,
     /// Number of all requests since the last report, to choose the samples.
     requests: AtomicU64,
-    /// The first key of each of the latest sampled requests, the oldest request first.
-    keys: Mutex<VecDeque<Bytes>>,
+    /// The latest sampled requests, the oldest first.
+    samples: Mutex<VecDeque<SampledRequest>>,
+}
+
+/// The keys of a request. They are copies, because a slice would keep its whole frame in memory.
+#[derive(Clone, Debug)]
+pub(crate) struct SampledRequest {
+    pub(crate) first: Bytes,
+    /// The lowest and the highest row of a transaction or an atomic batch.
+    pub(crate) bounds: Option<[Bytes; 2]>,
+}
+
+fn bounds_of(op: &Op) -> Option<[Bytes; 2]> {
+    let checked = match op {
+        Op::Transaction(transaction) => transaction.checks.rows.as_slice(),
+        Op::Batch(_) => &[],
+        _ => return None,
+    };
+    let keys = op.items().iter().map(|item| &item.key).chain(checked.iter().map(|row| &row.key));
+    Some([keys.clone().min()?, keys.max()?].map(|key| Bytes::copy_from_slice(key)))
 }
 
 impl TrafficCounters {
     /// Counts a request that read this many bytes. `key` is its first key.
     pub fn read(&self, key: &Bytes, bytes: u64) {
         self.reads.fetch_add(1, Ordering::Relaxed);
-        self.count(key, bytes);
+        self.count(key, None, bytes);
     }
 
-    /// Counts a request that writes this many bytes. `key` is its first key.
-    pub fn write(&self, key: &Bytes, bytes: u64) {
+    /// Counts a request that writes this many bytes.
+    pub(crate) fn write(&self, op: &Op, bytes: u64) {
         self.writes.fetch_add(1, Ordering::Relaxed);
-        self.count(key, bytes);
+        self.count(op.first_key(), Some(op), bytes);
     }
 
-    fn count(&self, key: &Bytes, bytes: u64) {
+    fn count(&self, key: &Bytes, write: Option<&Op>, bytes: u64) {
         self.bytes.fetch_add(bytes, Ordering::Relaxed);
         let number = self.requests.fetch_add(1, Ordering::Relaxed);
         if number >= SAMPLED_FIRST && !number.is_multiple_of(SAMPLE_EVERY) {
             return;
         }
-        let mut keys = self.keys.lock();
-        if keys.len() >= SAMPLES_MAX {
-            keys.pop_front();
+
+        let sample = SampledRequest { first: Bytes::copy_from_slice(key), bounds: write.and_then(bounds_of) };
+        let mut samples = self.samples.lock();
+        if samples.len() >= SAMPLES_MAX {
+            samples.pop_front();
         }
-        // A copy: a slice of the frame would keep the whole frame in memory.
-        keys.push_back(Bytes::copy_from_slice(key));
+        samples.push_back(sample);
     }
 
-    /// The sampled keys, the oldest first.
-    pub(crate) fn sampled_keys(&self) -> Vec<Bytes> {
-        self.keys.lock().iter().cloned().collect()
+    /// The sampled requests, the oldest first.
+    pub(crate) fn samples(&self) -> Vec<SampledRequest> {
+        self.samples.lock().iter().cloned().collect()
     }
 
     /// The requests since the last call.
@@ -109,23 +129,24 @@ mod tests {
     fn rates_are_per_second_and_counting_starts_again() {
         let (counters, key) = (TrafficCounters::default(), Bytes::new());
         (0..30).for_each(|_| counters.read(&key, 100));
-        (0..10).for_each(|_| counters.write(&key, 50));
+        (0..10).for_each(|_| counters.write(&Op::Close { until: 0 }, 50));
         assert_eq!(counters.take().per_second(Duration::from_secs(2)), [15, 5, 1_750]);
         assert_eq!(counters.take().per_second(Duration::from_secs(2)), [0, 0, 0]);
-        counters.write(&key, u64::MAX);
+        counters.write(&Op::Close { until: 0 }, u64::MAX);
         assert_eq!(counters.take().per_second(Duration::ZERO)[2], u32::MAX);
     }
 
     #[test]
     fn the_keys_of_the_latest_sampled_requests_are_kept() {
         let counters = TrafficCounters::default();
+        let sampled_keys = || Vec::from_iter(counters.samples().into_iter().map(|sample| sample.first));
         let many = SAMPLE_EVERY * (SAMPLES_MAX as u64 + 9);
         (0..many).for_each(|i| counters.read(&Bytes::copy_from_slice(&i.to_be_bytes()), 0));
         let expected = (9..SAMPLES_MAX as u64 + 9).map(|i| Bytes::copy_from_slice(&(i * SAMPLE_EVERY).to_be_bytes()));
-        assert_eq!(counters.sampled_keys(), expected.collect::<Vec<_>>());
+        assert_eq!(sampled_keys(), expected.collect::<Vec<_>>());
         counters.take();
         let few = ["a", "b", "c"].map(Bytes::from);
         few.iter().for_each(|key| counters.read(key, 0));
-        assert!(counters.sampled_keys().ends_with(&few), "of few requests, all are sampled");
+        assert!(sampled_keys().ends_with(&few), "of few requests, all are sampled");
     }
 }

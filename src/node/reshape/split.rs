@@ -33,8 +33,10 @@ use meridian_base::{
 use meridian_env as env;
 use meridian_kv as kv;
 use meridian_placement::{
-    self as placement, Command, Map, SplitBy, SplitProposal, planner::split_point_by_work,
-    planner::splits::NoSplitPoint,
+    self as placement, Command, Map, SplitBy, SplitProposal,
+    planner::split_point_by_work,
+    planner::splits::{DIVIDED_COST, NoSplitPoint},
+    pressure::{Pressure, Resource},
 };
 use meridian_raft::LeadershipCheck;
 use meridian_transport::{
@@ -129,7 +131,7 @@ fn answer_by_work(node: &Node, here: &Partition) -> Bytes {
     if !node.feature_level().is_at_least(Level::SIXTH) && node.conditions.told_here(|own| own.pressure.is_none()) {
         return answer(SPLIT_LATER, 0, b"its leader is not overloaded");
     }
-    match middle_of_work(here) {
+    match middle_of_work(node, here) {
         (bounds, Ok(at)) => answer(SPLIT_AT, bounds, &at),
         (_, Err(why @ NoSplitPoint::Unknown)) => answer(SPLIT_LATER, 0, why.to_string().as_bytes()),
         (bounds, Err(why)) => answer(SPLIT_USELESS, bounds, why.to_string().as_bytes()),
@@ -137,16 +139,38 @@ fn answer_by_work(node: &Node, here: &Partition) -> Bytes {
 }
 
 /// The epoch of the partition's bounds, and the position that divides its requests into halves.
-pub(crate) fn middle_of_work(here: &Partition) -> (u64, Result<Bytes, NoSplitPoint>) {
+pub(crate) fn middle_of_work(node: &Node, here: &Partition) -> (u64, Result<Bytes, NoSplitPoint>) {
     let bounds_of = |machine: &PartitionMachine| {
         let store = machine.store();
         (store.epoch(), store.layout(), store.span().clone())
     };
     let (bounds, layout, span) = here.group().read(|machine, _| bounds_of(machine));
-    let mut positions: Vec<Bytes> = here.counters().sampled_keys().iter().map(|key| position(layout, key)).collect();
+
     // Some samples may be older than the latest split and lie in the other half.
-    positions.retain(|at| span.contains(at));
-    (bounds, split_point_by_work(&span, &positions))
+    let mut samples = here.counters().samples();
+    samples.retain(|sample| span.contains(&position(layout, &sample.first)));
+    let positions: Vec<Bytes> = samples.iter().map(|sample| position(layout, &sample.first)).collect();
+    let keys = samples.into_iter().filter_map(|sample| sample.bounds);
+    let mut transactions: Vec<_> = keys.map(|keys| keys.map(|key| position(layout, &key))).collect();
+    transactions.iter_mut().for_each(|pair| pair.sort_unstable());
+
+    let point = match split_point_by_work(&span, &positions, &transactions) {
+        Err(NoSplitPoint::Transactions) if is_dividing_worthwhile(node, here) => {
+            split_point_by_work(&span, &positions, &[])
+        }
+        point => point,
+    };
+    (bounds, point)
+}
+
+/// Divided transactions cost CPU time. That pays if another resource is short, or if the cluster has many nodes to share it.
+fn is_dividing_worthwhile(node: &Node, here: &Partition) -> bool {
+    let map = node.routing.map();
+    let members = map.partition(here.id).map(|known| known.target.as_slice()).unwrap_or_default();
+    let lacks_bandwidth = |pressure: Pressure| matches!(pressure.resource(), Resource::Link | Resource::Disk);
+    let nodes = map.nodes().values().filter(|other| other.standing.takes_replicas()).count();
+    nodes >= DIVIDED_COST * members.len()
+        || members.iter().filter_map(|member| node.machine_and_pressure(member.node).1).any(lacks_bandwidth)
 }
 
 /// Starts the splits that the placement driver's leader plans now. Each runs as a task of its own. Returns the

@@ -42,26 +42,29 @@ impl Node {
         if map.is_for_etcd(map.partition(id)?.keyspace) {
             return Some((id, Obstacle::EtcdStore));
         }
-        match split::middle_of_work(&*self.partition(id)?).1.err()? {
+        match split::middle_of_work(self, &*self.partition(id)?).1.err()? {
             NoSplitPoint::Unknown => None,
             NoSplitPoint::SingleKey => Some((id, Obstacle::SingleKey)),
+            NoSplitPoint::Transactions => Some((id, Obstacle::Transactions)),
             NoSplitPoint::NoPoint => Some((id, Obstacle::MovingKeys)),
+        }
+    }
+
+    /// What a node has told of itself.
+    pub(crate) fn machine_and_pressure(&self, id: NodeId) -> (u64, Option<Pressure>) {
+        let read = |told: &Condition| (told.machine, told.pressure);
+        if id == self.id() {
+            self.conditions.told_here(read)
+        } else {
+            self.conditions.told_by(id, read).unwrap_or_default()
         }
     }
 
     /// The pressure of the nodes that can take work. Only members of the placement driver hear all of them.
     pub(crate) fn pressures(&self, map: &Map, health: &Liveness) -> Pressures {
-        let read = |told: &Condition| (told.machine, told.pressure);
-        let told = |id: NodeId| {
-            if id == self.id() {
-                self.conditions.told_here(read)
-            } else {
-                self.conditions.told_by(id, read).unwrap_or_default()
-            }
-        };
         let mut all = Pressures::default();
         for node in map.nodes().values().filter(|node| node.standing.takes_replicas() && health.is_alive(node.id)) {
-            let (machine, pressure) = told(node.id);
+            let (machine, pressure) = self.machine_and_pressure(node.id);
             all.machines.insert(node.id, machine);
             all.pressed.extend(pressure.map(|pressure| (node.id, pressure)));
         }

@@ -37,6 +37,10 @@ const fn advice(obstacle: Obstacle) -> Option<(&'static str, &'static str)> {
         Obstacle::MovingKeys => {
             Some(("gets its requests in the order of the keys", "Use a keyspace with `--layout hashed` for such keys"))
         }
+        Obstacle::Transactions => Some((
+            "has many transactions that a split would divide, which makes them slower",
+            "Give the rows of a transaction a common prefix in an ordered keyspace, or use larger machines",
+        )),
         Obstacle::EtcdStore => {
             Some(("is a store of etcd's API, which is never split", "Use several stores, or larger machines"))
         }

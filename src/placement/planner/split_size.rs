@@ -4,7 +4,8 @@
 //! the reads share checks of leadership. So a partition of [`AUTO_BYTES_MIN`] or more is split only if the cluster gains
 //! something:
 //!
-//! * **Each node can lead a partition.** There are fewer partitions than nodes. Small ones do not count.
+//! * **Each node can lead a partition.** There are fewer partitions than nodes, and some nodes have no replica of this one.
+//!   Small partitions do not count. If all nodes have a replica, only pressure shows that more leaders would help.
 //! * **Nodes can hold about the same.** The partition has more than half of what a node holds on average, and some
 //!   nodes have no replica of it. Such large pieces cannot be spread evenly.
 //! * **Each core can lead a partition.** The partition has [`AUTO_BYTES_MAX`]. A group uses little more than one core.
@@ -17,8 +18,8 @@
 //!
 //! Busy partitions are split for their work, whatever their size.
 //!
-//! Example: ten million rows, 1.4 GiB, are loaded in key order into three nodes with three replicas. That gives four
-//! partitions: the third node can lead one after 96 MiB, and the last partition is split once more at 1 GiB.
+//! Example: ten million rows, 1.4 GiB, are loaded in key order into three nodes with three replicas. That gives two
+//! partitions, by one split at 1 GiB.
 //!
 //! Invariant: a partition whose size is not known counts as large. So a new leader of the placement driver, which knows
 //! no sizes yet, splits nothing that its predecessor would not have split.
@@ -63,12 +64,13 @@ impl<'a> ClusterSize<'a> {
     }
 
     pub(super) fn limit(&self, partition: &Partition) -> SizeLimit {
-        if self.partitions < self.nodes {
+        let could_spread = partition.target.len() < self.nodes;
+        if could_spread && self.partitions < self.nodes {
             return (AUTO_BYTES_MIN, ", because there are fewer partitions than nodes");
         }
         let layout = self.map.keyspaces().get(&partition.keyspace).map_or(Layout::Ordered, |keyspace| keyspace.layout);
         let most = if layout == Layout::Hashed { HASHED_BYTES_MAX } else { AUTO_BYTES_MAX };
-        let half = self.held.filter(|_| partition.target.len() < self.nodes).map(|held| held / 2);
+        let half = self.held.filter(|_| could_spread).map(|held| held / 2);
         match half.filter(|half| *half < most) {
             Some(half) => (half.max(AUTO_BYTES_MIN), ", because that is half of what a node holds"),
             None => (most, ""),

@@ -112,11 +112,11 @@ impl World {
 }
 
 #[test]
-fn a_cluster_has_one_or_two_partitions_per_node() {
+fn a_cluster_has_one_or_two_partitions_per_node_unless_all_nodes_have_all_rows() {
     let cases = [
         (1, 1, Growth::Even, 1..=2),
-        (3, 3, Growth::Even, 3..=6),
-        (3, 3, Growth::InOrder, 3..=6),
+        (3, 3, Growth::Even, 2..=2),
+        (3, 3, Growth::InOrder, 2..=2),
         (10, 3, Growth::Even, 10..=20),
         (10, 3, Growth::InOrder, 10..=30),
     ];
@@ -222,7 +222,7 @@ fn large_partitions_are_split_one_after_the_other() {
 
 #[test]
 fn the_reason_names_the_size_and_where_it_comes_from() {
-    let mut world = World::new(3, 3);
+    let mut world = World::new(4, 3);
     let id = world.ids()[0];
     let mut why = |nodes: u64, bytes: u64| {
         world.loads.0.insert(id, PartitionLoad { bytes, ..PartitionLoad::default() });
@@ -231,8 +231,8 @@ fn the_reason_names_the_size_and_where_it_comes_from() {
     };
     let expected =
         "it holds 70000000 bytes, and is split from 67108864 on, because there are fewer partitions than nodes";
-    assert_eq!(why(3, 70_000_000).as_deref(), Some(expected));
-    assert_eq!(why(1, 70_000_000), None, "a single node gains nothing");
+    assert_eq!(why(4, 70_000_000).as_deref(), Some(expected));
+    assert_eq!(why(3, 70_000_000), None, "each node has a replica already");
     assert_eq!(
         why(1, 1 << 30).as_deref(),
         Some("it holds 1073741824 bytes, and is split from 1073741824 on"),

@@ -8,11 +8,16 @@
 //! * **Link or disk:** small partitions cost little of these. So while the work is uneven, all partitions are split until
 //!   each node can lead about three. The balancer then gets close to equal shares.
 //!
-//! Invariant: no split gives the cluster more than [`BUSY_PER_NODE_MAX`] busy partitions for each node. This bounds the harm
-//! where splits do not end the pressure, as on a link that all nodes share.
+//! A node's own idle cores are relief, too, because one partition cannot use them: see [`filling_cores`].
+//!
+//! Invariant: no split for other nodes gives the cluster more than [`BUSY_PER_NODE_MAX`] busy partitions for each node. This bounds
+//! the harm where splits do not end the pressure, as on a link that all nodes share.
 
 use super::merges::IDLE_REQUESTS;
-use crate::{partition::Partition, pressure::Resource};
+use crate::{
+    partition::Partition,
+    pressure::{Pressure, Resource},
+};
 use meridian_base::key::{NodeId, PartitionId};
 use std::{
     cmp::Reverse,
@@ -32,6 +37,9 @@ pub(super) const BUSY_PER_NODE_MAX: usize = 4;
 const HELPERS_MAX: f64 = 4.0;
 /// The halves of a partition with less work would count as idle, and be merged again.
 const SPLIT_WORK_MIN: f64 = 2.0 * IDLE_REQUESTS as f64;
+
+/// A split for a node's own cores leaves each busy replica this many workers.
+const WORKERS_PER_REPLICA: u32 = 2;
 
 /// A partition and its work, in requests per second.
 pub(super) struct PartitionWork<'a> {
@@ -74,6 +82,52 @@ pub(super) fn too_busy(
         }
     }
     chosen
+}
+
+/// The partitions to split because they fill a core while other cores of their leader are idle, each with that leader.
+pub(super) fn filling_cores(
+    all: &[PartitionWork<'_>],
+    pressed: &BTreeMap<NodeId, Pressure>,
+) -> BTreeMap<PartitionId, NodeId> {
+    let has_idle_cores = |pressure: &Pressure| pressure.resource() == Resource::Core && !pressure.is_machine_wide;
+    let mut chosen = BTreeMap::new();
+    if !pressed.values().any(has_idle_cores) {
+        return chosen;
+    }
+
+    let mut all = Vec::from_iter(all);
+    all.sort_by_key(|one| Reverse(one.work));
+    let mut nodes = BTreeMap::<NodeId, BusyReplicas>::new();
+    for one in &all {
+        for replica in &one.partition.target {
+            let busy = nodes.entry(replica.node).or_insert(BusyReplicas { work_max: one.work, count: 0 });
+            busy.count += u32::from(one.work as f64 > busy.work_max as f64 * BUSY_SHARE);
+        }
+    }
+
+    for one in all.iter().take_while(|one| one.work as f64 > SPLIT_WORK_MIN) {
+        let members = || one.partition.target.iter().map(|replica| replica.node);
+        let Some(leader) = members().next().filter(|leader| pressed.contains_key(leader)) else { continue };
+
+        // A further partition costs each member CPU time.
+        let takes_another = |node: NodeId| {
+            let workers_needed = (nodes[&node].count + 1) * WORKERS_PER_REPLICA;
+            pressed.get(&node).is_none_or(|pressure| has_idle_cores(pressure) && workers_needed <= pressure.workers)
+        };
+        if 2 * one.work > nodes[&leader].work_max && members().all(takes_another) {
+            for node in members().filter(|_| one.is_divisible) {
+                nodes.entry(node).and_modify(|busy| busy.count += 1);
+            }
+            chosen.insert(one.partition.id, leader);
+        }
+    }
+    chosen
+}
+
+/// The replicas of one node that have much work, compared with its busiest.
+struct BusyReplicas {
+    work_max: u64,
+    count: u32,
 }
 
 /// The most work that one node has as a preferred leader.

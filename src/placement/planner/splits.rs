@@ -4,7 +4,7 @@
 //!
 //! * **Size:** its rows have at least `split_bytes` bytes. If this setting is `auto`, the size follows the cluster, see
 //!   [`split_size`](super::split_size).
-//! * **Work:** a node is short of a resource, and other nodes could lead the halves. See `split_work`.
+//! * **Work:** a node is short of a resource, and other nodes or idle cores could take the halves. See `split_work`.
 //!
 //! The planner only names the partition and the reason. The leader of the partition chooses the split point, as it has
 //! the rows and a sample of the requested keys ([`split_point_by_work`]). It may answer that no split helps, for
@@ -18,7 +18,7 @@
 //! * no partition is split for its work unless a node is [pressed](crate::pressure).
 
 use super::split_size::{ClusterSize, HASHED_BYTES_MAX, SizeLimit};
-use super::split_work::{PartitionWork, too_busy};
+use super::split_work::{PartitionWork, filling_cores, too_busy};
 use crate::{
     liveness::Liveness,
     load::{Loads, PartitionLoad},
@@ -50,6 +50,10 @@ pub const SAMPLES_MIN: usize = 48;
 /// samples. If only one of these halves is divided like this, the requests move through the keys, and the split would
 /// not help for long.
 pub const SIDE_MIN: f64 = 0.2;
+/// A transaction over two partitions costs about this many times as much as within one.
+pub const DIVIDED_COST: usize = 4;
+/// A split for work divides at most this part of the transactions, or else at most the second part of all requests.
+const DIVIDED_MAX: (f64, f64) = (0.25, 0.05);
 
 /// What a split should divide into equal halves.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -114,7 +118,10 @@ impl SplitPlanner {
             work: load.request_work(),
             is_divisible: !self.indivisible.contains(&partition.id) && !map.is_for_etcd(partition.keyspace),
         });
-        let busy = too_busy(works.collect(), &liveness.pressures.relievable(), nodes);
+        let works: Vec<_> = works.collect();
+        let mut busy = filling_cores(&works, &liveness.pressures.pressed);
+        busy.extend(too_busy(works, &liveness.pressures.relievable(), nodes));
+
         let cluster = ClusterSize::new(map, loads, nodes);
         let mut proposals: Vec<(f64, SplitProposal)> = Vec::new();
         for (partition, load) in all {
@@ -205,14 +212,17 @@ pub enum NoSplitPoint {
     /// The requests move through the keys, or are all at one end.
     #[error("it has no split point: no split leaves a part of its work on either side for long")]
     NoPoint,
+    /// Each point that divides the work also divides many transactions.
+    #[error("a split would divide many of its transactions")]
+    Transactions,
 }
 
 /// Finds the position that best divides the work in `span` into halves. `samples` are the positions of sampled
-/// requests, the oldest first.
+/// requests, the oldest first. `transactions` has the lowest and the highest position of those with several rows.
 ///
 /// # Errors
 /// When no split would help.
-pub fn split_point_by_work(span: &Span, samples: &[Bytes]) -> Result<Bytes, NoSplitPoint> {
+pub fn split_point_by_work(span: &Span, samples: &[Bytes], transactions: &[[Bytes; 2]]) -> Result<Bytes, NoSplitPoint> {
     if samples.len() < SAMPLES_MIN {
         return Err(NoSplitPoint::Unknown);
     }
@@ -233,10 +243,16 @@ pub fn split_point_by_work(span: &Span, samples: &[Bytes]) -> Result<Bytes, NoSp
         parts.iter().map(smaller).fold(f64::INFINITY, f64::min)
     };
     let inside = all.iter().filter(|at| **at > span.start && span.contains(at));
-    let best = inside.map(|at| (side(at), at)).max_by(|(a, _), (b, _)| a.total_cmp(b));
-    if let Some((_, at)) = best.filter(|(side, _)| *side >= SIDE_MIN) {
-        return Ok(at.clone());
+    let useful: Vec<_> = inside.map(|at| (side(at), at)).filter(|(side, _)| *side >= SIDE_MIN).collect();
+
+    if !useful.is_empty() {
+        let divided = |at: &Bytes| transactions.iter().filter(|[lowest, highest]| lowest < at && at <= highest).count();
+        let divided_max = (transactions.len() as f64 * DIVIDED_MAX.0).max(samples.len() as f64 * DIVIDED_MAX.1);
+        let cheap = useful.into_iter().filter(|(_, at)| divided(at) as f64 <= divided_max);
+        let best = cheap.max_by(|(a, _), (b, _)| a.total_cmp(b));
+        return best.map(|(_, at)| at.clone()).ok_or(NoSplitPoint::Transactions);
     }
+
     let most = all.chunk_by(|a, b| a == b).map(<[Bytes]>::len).max().unwrap_or(0);
     Err(if most * 2 >= all.len() { NoSplitPoint::SingleKey } else { NoSplitPoint::NoPoint })
 }

@@ -6,6 +6,7 @@ use crate::{
     pressure::{Pressure, Resource},
     state::State,
 };
+use meridian_base::key::{integer_key, integer_of_key};
 
 const MIB: u64 = 1 << 20;
 
@@ -140,6 +141,10 @@ fn changing_and_missing_partitions_and_the_drivers_own_are_not_split() {
     assert_eq!(SplitPlanner::new(Some(64 * MIB)).plan(state.map(), &three, &reported, 0), []);
 }
 
+fn split_point_by_work(span: &Span, samples: &[Bytes]) -> Result<Bytes, NoSplitPoint> {
+    super::split_point_by_work(span, samples, &[])
+}
+
 fn positions(keys: impl IntoIterator<Item = u32>) -> Vec<Bytes> {
     keys.into_iter().map(|key| Bytes::copy_from_slice(&key.to_be_bytes())).collect()
 }
@@ -192,4 +197,69 @@ fn nothing_is_split_for_work_unless_another_node_can_help() {
     assert_eq!(splits(|all| all.pressed.extend([2, 3].map(|n| (NodeId(n), Pressure::of(Resource::Cpu))))), 0);
     assert_eq!(splits(|all| all.machines.values_mut().for_each(|machine| *machine = 7)), 0, "they share the cores");
     assert_eq!(splits(|all| all.machines.values_mut().for_each(|machine| *machine = 0)), 1, "unknown machines");
+}
+
+#[test]
+fn a_split_for_work_divides_few_transactions() {
+    let samples = positions((0..128).map(|i| mixed(i) % 1_000));
+    let point = |count: usize, bounds: [u32; 2]| {
+        super::split_point_by_work(&Span::all(), &samples, &vec![positions(bounds).try_into().unwrap(); count])
+    };
+
+    assert_eq!(point(40, [0, 999]), Err(NoSplitPoint::Transactions));
+    assert_eq!(point(6, [0, 999]), split_point_by_work(&Span::all(), &samples), "so few cost little");
+    assert!(point(40, [0, 650]).unwrap() > positions([650])[0]);
+}
+
+/// The partitions that three nodes with this pressure end with, if they begin with three and each one always fills its core.
+fn partitions_under(pressures: [Pressure; 3]) -> usize {
+    let mut state = cluster(&["a"; 3]);
+    let keyspace = create(&mut state, 3, 3);
+    arrive(&mut state);
+    let mut three = short_of_cpu();
+    three.pressures.pressed = (1..).map(NodeId).zip(pressures).collect();
+
+    let mut planner = SplitPlanner::new(None);
+    for now_ms in (0..300_000).step_by(1_000) {
+        let start_of = |one: &Partition| integer_of_key(&one.span.start).unwrap_or(0);
+        let keys_of = |one: &Partition| {
+            one.span.end.as_ref().and_then(|end| integer_of_key(end)).unwrap_or(1 << 20) - start_of(one)
+        };
+        let reported =
+            Loads(state.map().partitions_of(keyspace).map(|one| (one.id, reads(keys_of(one) as u32))).collect());
+
+        for SplitProposal { partition, .. } in planner.plan(state.map(), &three, &reported, now_ms) {
+            let known = state.map().partition(partition).unwrap();
+            let at = integer_key(start_of(known) + keys_of(known) / 2);
+            let started = state.apply(crate::Command::StartSplit { partition, bounds: known.epoch.bounds, at });
+            let Ok(crate::Reply::Splitting { child }) = started else { panic!("{started:?}") };
+            state.apply(crate::Command::ReportSplit { partition, child }).unwrap();
+            planner.split_done(partition, child, now_ms);
+        }
+    }
+    state.map().partitions_of(keyspace).count()
+}
+
+#[test]
+fn idle_cores_get_one_busy_replica_for_two_workers() {
+    let with = |workers| Pressure { workers, ..Pressure::of(Resource::Core) };
+    assert_eq!([4, 8, 16, 32, 64].map(|workers| partitions_under([with(workers); 3])), [3, 4, 8, 16, 32]);
+
+    assert_eq!(partitions_under([with(64), with(16), with(64)]), 8, "the smallest member counts");
+    for without_relief in [with(0), Pressure { is_machine_wide: true, ..with(64) }, Pressure::of(Resource::Cpu)] {
+        assert_eq!(partitions_under([with(64), without_relief, with(64)]), 3, "{without_relief:?}");
+    }
+}
+
+#[test]
+fn a_single_node_with_four_cores_splits_its_busy_partition_once() {
+    let (state, ids) = world(1);
+    let mut one = liveness(1..=1, &[]);
+    one.pressures.pressed.insert(NodeId(1), Pressure { workers: 4, ..Pressure::of(Resource::Core) });
+    for (other, expected) in [(900, vec![(ids[0], SplitBy::Work)]), (90_000, vec![])] {
+        let reported = loads(&[(ids[0], reads(100_000)), (ids[1], reads(other))]);
+        let mut planner = SplitPlanner::new(None);
+        planner.plan(state.map(), &one, &reported, 0);
+        assert_eq!(partitions(&planner.plan(state.map(), &one, &reported, BUSY_MS)), expected);
+    }
 }

@@ -145,7 +145,8 @@ impl Reading {
             }
         }
         let partitions = self.busy_partitions.filter(|count| *count > 0)?;
-        (cores >= BUSY_PART * CORES_PER_PARTITION * partitions as f64).then(|| of_cpu(Resource::Core))
+        (cores >= BUSY_PART * CORES_PER_PARTITION * partitions as f64)
+            .then(|| Pressure { workers: self.workers as u32, ..of_cpu(Resource::Core) })
     }
 }
 

@@ -1,7 +1,7 @@
 //! Splits: how soon the map has the new partition, and where a busy partition is split.
 
 use crate::{
-    client::{DEADLINE, Level, Writer, get},
+    client::{DEADLINE, Level, Writer, ask, get},
     world::{Settings, World, eventually, simulate},
 };
 use meridian_node::{SplitAt, split_partition};
@@ -9,6 +9,7 @@ use meridian_placement::{
     diagnosis::Kind,
     pressure::{Pressure, Resource},
 };
+use meridian_proto::{op::Op, v1};
 use std::time::Duration;
 use tokio::{
     task::JoinSet,
@@ -16,6 +17,7 @@ use tokio::{
 };
 
 crate::scenarios! {
+    transactions_are_divided_for_a_full_link_but_not_for_cpu,
     the_map_has_a_new_partition_as_soon_as_a_quorum_has_opened_it,
     a_busy_partition_is_split_in_the_middle_of_its_work,
     the_doctor_names_a_single_key_that_overloads_a_node,
@@ -114,6 +116,44 @@ fn the_doctor_names_a_single_key_that_overloads_a_node() {
             found.what,
             format!("n{leader} is short of network bandwidth: {id} gets most requests for a single key")
         );
+        load.shutdown().await;
+    });
+}
+
+/// Writes the last key together with one of the first, and reads one between them, until the task is aborted.
+async fn write_pairs(world: World, id: meridian_base::key::PartitionId) {
+    let put = |key: String| {
+        let put = v1::PutRequest { key: key.into(), ..Default::default() };
+        v1::BatchItem { op: Some(v1::batch_item::Op::Put(put)) }
+    };
+    loop {
+        let items = vec![put(format!("k{}", world.draw(8))), put("z".into())];
+        let batch = v1::BatchRequest { keyspace: "default".into(), items, atomic: true, ..Default::default() };
+        let _any = ask(&world, 1, Op::Write(batch), DEADLINE).await;
+        let _any = get(&world, world.leader_of(id).unwrap_or(1), "default", "y", &Level::Linearizable, DEADLINE).await;
+        sleep(Duration::from_millis(50)).await;
+    }
+}
+
+fn transactions_are_divided_for_a_full_link_but_not_for_cpu() {
+    simulate(13, Settings::default(), async |world| {
+        world.form(3).await;
+        let id = world.partition_of("default");
+        let is_split = || world.map().is_some_and(|map| map.partition(id).unwrap().span.end.is_some());
+        let mut load = JoinSet::new();
+        load.spawn(write_pairs(world.clone(), id));
+        sleep(Duration::from_secs(15)).await;
+
+        let leader = world.leader_of(id).expect("led");
+        for _ in 0..70 {
+            world.node(leader).note_shortage(Some(Pressure::of(Resource::Cpu)));
+            sleep(Duration::from_secs(1)).await;
+        }
+        let findings = meridian_node::diagnose(&world.node(leader), &[].into()).findings;
+        assert!(!is_split() && findings.iter().any(|one| one.what.contains("a split would divide")), "{findings:?}");
+
+        load.spawn(fill_link(world.clone(), leader));
+        eventually("the partition is split", || is_split().then_some(()).ok_or_else(String::new)).await;
         load.shutdown().await;
     });
 }
