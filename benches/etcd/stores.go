@@ -15,6 +15,7 @@ import (
 	"time"
 
 	etcd "go.etcd.io/etcd/client/v3"
+	"go.uber.org/zap"
 )
 
 // store is a client that sends its requests to three nodes in turns.
@@ -53,7 +54,7 @@ func (store *store) start(program, flags string) {
 }
 
 func (store *store) connect(addresses []string) *store {
-	store.Client = must(etcd.New(etcd.Config{Endpoints: addresses, DialTimeout: time.Minute}))
+	store.Client = must(etcd.New(etcd.Config{Endpoints: addresses, DialTimeout: time.Minute, Logger: zap.NewNop()}))
 	must(store.Get(ctx, "ready"))
 	return store
 }
