@@ -2,37 +2,27 @@
 //!
 //! The first call of a connection decides. If h2 accepts its authority, the filter ends, and the connection pays nothing more.
 //! Otherwise the headers of each call are decoded, and encoded again without the authority, which no service reads. All other frames
-//! pass unchanged. HPACK is left to h2's own codec.
+//! pass unchanged.
 
+use super::header_block::{BLOCK_BYTES_MAX, END_HEADERS, HEAD_BYTES, HEADERS, HeaderBlock};
 use bytes::{Buf as _, Bytes, BytesMut};
-use futures_util::{FutureExt as _, SinkExt as _, StreamExt as _};
-use h2::{
-    Codec,
-    frame::{Frame, Headers},
-};
+use httlib_hpack::Decoder;
 use http::uri::Authority;
 use std::{
-    io::{self, Cursor},
+    io,
     task::{Poll, ready},
 };
-use tokio::io::{Join, ReadBuf};
+use tokio::io::ReadBuf;
 
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
-/// The head of a frame: length u24, type, flags, stream u32 (RFC 9113, 4.1).
-const HEAD_BYTES: usize = 9;
-const HEADERS: u8 = 1;
-const END_HEADERS: u8 = 4;
-/// Most bytes of the headers of a call, both encoded and decoded. hyper refuses the call beyond 16 KiB.
-const BLOCK_BYTES_MAX: usize = 64 << 10;
+const AUTHORITY: &[u8] = b":authority";
 const READ_BYTES: usize = 4 << 10;
-
-/// Reads from one buffer, and writes to another.
-type MemoryCodec = Codec<Join<Cursor<Bytes>, Vec<u8>>, Bytes>;
 
 /// Stands between a socket and HTTP/2.
 #[derive(Default)]
 pub(super) struct AuthorityFilter {
     stage: FilterStage,
+    decoder: Decoder<'static>,
     input: BytesMut,
     /// So many bytes pass unchanged before the next frame.
     passing: usize,
@@ -46,7 +36,7 @@ enum FilterStage {
     #[default]
     Preface,
     FirstCall,
-    Rewriting(Box<MemoryCodec>),
+    Rewriting,
     Needless,
 }
 
@@ -119,26 +109,26 @@ impl AuthorityFilter {
 
     /// Handles the headers of one call, which are the first bytes of the input.
     fn take_block(&mut self, bytes: usize) -> io::Result<()> {
-        let block = Bytes::copy_from_slice(&self.input[..bytes]);
-        if let FilterStage::FirstCall = self.stage {
-            let authority =
-                decode(&mut new_codec(), block.clone()).and_then(|headers| headers.into_parts().0.authority);
-            if authority.is_none_or(|authority| Authority::try_from(&*authority).is_ok()) {
-                return self.step_aside();
-            }
-            self.stage = FilterStage::Rewriting(Box::new(new_codec()));
+        let Some(mut block) = HeaderBlock::read(&self.input[..bytes], &mut self.decoder) else {
+            return self.step_aside();
+        };
+        let mut authorities = block.fields.iter().filter(|(name, _)| name == AUTHORITY);
+        if matches!(self.stage, FilterStage::FirstCall)
+            && authorities.all(|(_, value)| Authority::try_from(value.as_slice()).is_ok())
+        {
+            return self.step_aside();
         }
 
-        if let FilterStage::Rewriting(codec) = &mut self.stage {
-            self.output = rewrite(codec, block).ok_or_else(malformed)?;
-            self.input.advance(bytes);
-        }
+        self.stage = FilterStage::Rewriting;
+        block.fields.retain(|(name, _)| name != AUTHORITY);
+        self.output = block.write().ok_or_else(malformed)?.into();
+        self.input.advance(bytes);
         Ok(())
     }
 
     /// Leaves the rest to HTTP/2. After a rewritten call that is impossible, because its table of headers differs from the client's.
     fn step_aside(&mut self) -> io::Result<()> {
-        if let FilterStage::Rewriting(_) = self.stage {
+        if let FilterStage::Rewriting = self.stage {
             return Err(malformed());
         }
         self.stage = FilterStage::Needless;
@@ -149,35 +139,6 @@ impl AuthorityFilter {
 
 fn malformed() -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, "the headers of a call are malformed, or exceed 64 KiB")
-}
-
-fn new_codec() -> MemoryCodec {
-    let mut codec = Codec::with_max_recv_frame_size(tokio::io::join(Cursor::default(), Vec::new()), BLOCK_BYTES_MAX);
-    codec.set_max_recv_header_list_size(BLOCK_BYTES_MAX);
-    codec
-}
-
-fn decode(codec: &mut MemoryCodec, block: Bytes) -> Option<Headers> {
-    *codec.get_mut().reader_mut() = Cursor::new(block);
-    match codec.next().now_or_never()??.ok()? {
-        Frame::Headers(headers) if !headers.is_over_size() => Some(headers),
-        _ => None,
-    }
-}
-
-fn rewrite(codec: &mut MemoryCodec, block: Bytes) -> Option<Bytes> {
-    let sent = decode(codec, block)?;
-    let stream = sent.stream_id();
-    let ends_stream = sent.is_end_stream();
-    let (mut pseudo, fields) = sent.into_parts();
-    pseudo.authority = None;
-
-    let mut headers = Headers::new(stream, pseudo, fields);
-    if ends_stream {
-        headers.set_end_stream();
-    }
-    codec.send(headers.into()).now_or_never()?.ok()?;
-    Some(std::mem::take(codec.get_mut().writer_mut()).into())
 }
 
 /// Filters frames that arrive at once, and in small pieces. The result must be the same, and unchanged unless it was rewritten.

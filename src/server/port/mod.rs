@@ -6,6 +6,7 @@ pub(crate) mod call_tasks;
 pub(crate) mod counted_body;
 pub(crate) mod flow;
 pub(crate) mod guests;
+mod header_block;
 pub(crate) mod http2_sizes;
 pub(crate) mod kv_methods;
 pub(crate) mod listen;
