@@ -6,7 +6,7 @@
 //! * for each other member, until its next ping. The ping says how much each leader may send it.
 
 use super::{
-    memory_rule::{Bounds, Reading, Rule, Verdict},
+    memory_rule::{Bounds, COPIES, Reading, Rule, Verdict},
     memory_table::FreeMemory,
     memory_use::MemoryUse,
 };
@@ -15,8 +15,6 @@ use parking_lot::Mutex;
 use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
 use tokio::time::Instant;
 
-/// A byte of a write takes about this many until it is applied: in the log, on its way to other nodes, and in its row.
-const COPIES: u64 = 3;
 /// Writes of up to this size have an allowance of their own, which large ones cannot use up.
 const SMALL_WRITE_BYTES: u64 = 16 << 10;
 const SMALL_ALLOWANCE: u64 = 256 << 10;
@@ -160,7 +158,7 @@ impl MemoryGuard {
     /// Takes what the replicas hold, and reads the process. `stored` is what counts of their rows and sessions.
     pub(super) fn measure(&self, uses: MemoryUse, stored: u64, replicas: u64, unanswered: u64) {
         let mut state = self.0.lock();
-        state.reading = Reading { stored, log: uses.log, replicas, ..state.reading };
+        state.reading = Reading { stored, log: uses.log, written: 0, replicas, ..state.reading };
         state.own.small = 0;
         state.measure(unanswered);
         if !state.verdict.is_peak {
@@ -340,6 +338,7 @@ impl MemoryGuard {
         }
 
         state.own.add(more);
+        state.reading.written += more;
         for member in members {
             state.others.entry(*member).and_modify(|allowance| allowance.add(more));
         }
@@ -393,6 +392,17 @@ mod tests {
         tokio::time::advance(Duration::from_secs(3)).await;
         guard.measure(MemoryUse::default(), 100 * MIB, 0, 0);
         assert!(guard.is_full() && guard.uses().used == guard.uses().limit);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_load_after_a_deletion_passes_the_ceiling_only_while_the_node_holds_little() {
+        let (guard, resident) = guard();
+        resident.store(320 * MIB, Ordering::Relaxed);
+        for (stored_mib, expected_mib) in [(10, 6), (0, 16), (15, 1)] {
+            guard.measure(MemoryUse::default(), stored_mib * MIB, 0, 0);
+            let admitted_mib = (0..1_000).take_while(|_| guard.admit(MIB, 0, &[]).is_ok()).count();
+            assert_eq!(admitted_mib, expected_mib);
+        }
     }
 
     #[tokio::test(start_paused = true)]

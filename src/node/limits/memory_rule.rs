@@ -25,7 +25,9 @@ use std::time::Duration;
 const MIB: u64 = 1 << 20;
 /// A node with fewer counted bytes holds little: its process consists mostly of other things, which no deletion frees.
 const LITTLE_BYTES: u64 = 16 * MIB;
-/// While it holds little, writes under way may take this much, whatever the limit.
+/// A byte of a write takes about this many until it is applied: in the log, on its way to other nodes, and in its row.
+pub(super) const COPIES: u64 = 3;
+/// While a node holds little, writes under way may take up to this much, whatever the limit.
 const LITTLE_HEADROOM: u64 = 32 * MIB;
 /// What a replica takes without any rows.
 const REPLICA_BYTES: u64 = 100 << 10;
@@ -64,6 +66,8 @@ pub(super) struct Reading {
     pub(super) stored: u64,
     /// Bytes of log entries in memory.
     pub(super) log: u64,
+    /// Bytes of the writes that were admitted since those two were counted.
+    pub(super) written: u64,
     pub(super) replicas: u64,
     /// Anonymous bytes of the process, in memory or in swap. `None`: not known.
     pub(super) resident: Option<u64>,
@@ -155,7 +159,8 @@ impl Reading {
 impl Rule {
     /// Judges the resident bytes. `now` is the time since any fixed moment.
     pub(super) fn judge(&mut self, bounds: &Bounds, reading: &Reading, now: Duration) -> Verdict {
-        let holds_little = reading.counted() < LITTLE_BYTES;
+        let below_little = LITTLE_BYTES.saturating_sub(reading.counted() + reading.written);
+        let holds_little = below_little > 0;
         let of_setting = bounds.is_alone.then(|| bounds.of_setting(reading.replicas));
         let of_kernel = bounds.of_kernel(reading.files).filter(|_| bounds.is_alone || !holds_little);
         let ceiling = of_setting.filter(|_| !holds_little).into_iter().chain(of_kernel).reduce(Ceiling::lower);
@@ -170,7 +175,8 @@ impl Rule {
 
         // A fast load must not jump from little to far above the ceiling.
         if let Some((ceiling, resident)) = of_setting.filter(|_| holds_little).zip(reading.resident) {
-            verdict.headroom = verdict.headroom.min(ceiling.full.saturating_sub(resident).max(LITTLE_HEADROOM));
+            let sure = (below_little * COPIES).clamp(HEADROOM_MIN, LITTLE_HEADROOM);
+            verdict.headroom = verdict.headroom.min(ceiling.full.saturating_sub(resident).max(sure));
         }
         verdict
     }
