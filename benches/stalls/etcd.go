@@ -1,0 +1,103 @@
+// etcd, with its own client.
+
+package main
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"os"
+	"path/filepath"
+	"strings"
+	"time"
+
+	etcd "go.etcd.io/etcd/client/v3"
+	"go.uber.org/zap"
+)
+
+type etcdStore struct {
+	*nodes
+	client *etcd.Client
+}
+
+func startEtcd(all *nodes) store {
+	s := &etcdStore{nodes: all}
+	for range replicas {
+		s.addNode(replicas, "new")
+	}
+	s.client = must(etcd.New(etcd.Config{Endpoints: s.addresses[:replicas], DialTimeout: waitMax, Logger: zap.NewNop()}))
+	return s
+}
+
+func (s *etcdStore) addNode(members int, state string) {
+	var peers []string
+	for index, address := range s.seconds[:members] {
+		peers = append(peers, fmt.Sprintf("e%d=http://%s", index, address))
+	}
+
+	index := len(s.running)
+	s.start("etcd", strings.Fields(fmt.Sprintf(`--name e%d --listen-client-urls http://%[2]s --advertise-client-urls http://%[2]s
+		--listen-peer-urls http://%[3]s --initial-advertise-peer-urls http://%[3]s --initial-cluster %s --initial-cluster-state %s
+		--quota-backend-bytes 8589934592 --data-dir`, index, s.addresses[index], s.seconds[index], strings.Join(peers, ","), state))...)
+}
+
+func (s *etcdStore) put(ctx context.Context, key string) error {
+	_, err := s.client.Put(ctx, key, string(value()))
+	return err
+}
+
+func (s *etcdStore) get(ctx context.Context, key string) error {
+	_, err := s.client.Get(ctx, key)
+	return err
+}
+
+func (s *etcdStore) putAll(keys []string) error { return s.putWith(keys) }
+
+func (s *etcdStore) putWith(keys []string, options ...etcd.OpOption) error {
+	var puts []etcd.Op
+	for _, key := range keys {
+		puts = append(puts, etcd.OpPut(key, string(value()), options...))
+	}
+	_, err := s.client.Txn(ctx).Then(puts...).Commit()
+	return err
+}
+
+func (s *etcdStore) upkeep() []upkeep {
+	compact := func() {
+		must(s.client.Compact(ctx, must(s.client.Get(ctx, "k")).Header.Revision, etcd.WithCompactPhysical()))
+	}
+	hash := func() {
+		for _, address := range s.addresses[:replicas] {
+			must(s.client.HashKV(ctx, address, 0))
+		}
+	}
+
+	// A lease for each batch spares etcd one long deletion.
+	expiring := func(end time.Time) func([]string) error {
+		return func(keys []string) error {
+			return s.putWith(keys, etcd.WithLease(must(s.client.Grant(ctx, int64(time.Until(end).Seconds()))).ID))
+		}
+	}
+	return []upkeep{
+		{"snapshot", nil, compact},
+		{"scrub", nil, hash},
+		{"backup", nil, s.save},
+		massExpiry(expiring, func() bool { return len(must(s.client.Leases(ctx)).Leases) == 0 }),
+		{"move", nil, s.addMember},
+	}
+}
+
+func (s *etcdStore) save() {
+	file := must(os.Create(filepath.Join(s.dir, "backup")))
+	defer file.Close()
+	snapshot := must(s.client.SnapshotWithVersion(ctx)).Snapshot
+	defer snapshot.Close()
+	must(io.Copy(file, snapshot))
+	must(0, file.Sync())
+}
+
+func (s *etcdStore) addMember() {
+	learner := must(s.client.MemberAddAsLearner(ctx, []string{"http://" + s.seconds[replicas]})).Member.ID
+	s.addNode(replicas+1, "existing")
+	await("the learner has caught up", func() bool { _, err := s.client.MemberPromote(ctx, learner); return err == nil })
+}
