@@ -174,8 +174,7 @@ fn a_snapshot_file_is_imported_by_the_commands_of_its_message() {
     let address = free_address("127.0.79.9");
     let message = message.replace("127.0.0.1:23790", &address).replace(":23800", ":0");
     let [_, restore, serve, import] = message.lines().collect::<Vec<_>>()[..] else { panic!("{message}") };
-    let has_etcdutl = command(setup.dir.path(), "etcdutl version").output().is_ok();
-    run(setup.dir.path(), &restore.replace("etcdutl", if has_etcdutl { "etcdutl" } else { "etcdctl" })).unwrap();
+    setup.etcdutl(restore.split_once("etcdutl ").unwrap().1).unwrap();
     let _restored = setup.serve(serve, format!("--endpoints {address}"));
 
     // A store keeps a revision that is higher than that of the etcd.

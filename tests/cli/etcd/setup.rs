@@ -69,6 +69,12 @@ impl Setup {
         run(self.dir.path(), &format!("etcdctl --dial-timeout 20s --command-timeout 20s {flags} {words}"))
     }
 
+    /// Before etcd 3.5, etcdctl had the commands for files.
+    pub(super) fn etcdutl(&self, words: &str) -> Result<String, String> {
+        let has_etcdutl = command(self.dir.path(), "etcdutl version").output().is_ok();
+        run(self.dir.path(), &format!("{} {words}", if has_etcdutl { "etcdutl" } else { "etcdctl" }))
+    }
+
     /// Starts an etcd with the folder `data`. Its cluster id follows from `cluster`.
     pub(super) fn etcd(&self, data: &str, cluster: &str, address: &str) -> Etcd {
         self.etcd_with(

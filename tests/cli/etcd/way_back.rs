@@ -28,8 +28,8 @@ fn etcd_restores_a_snapshot_with_its_revisions_and_leases() {
         ours(&last);
         let (revision, keys) = setup.content(&setup.store);
         setup.etcdctl(&first, &format!("snapshot save {name}.db")).unwrap();
-        setup.etcdctl("", &format!("snapshot status {name}.db")).unwrap();
-        setup.etcdctl("", &format!("snapshot restore {name}.db --data-dir {name}")).unwrap();
+        setup.etcdutl(&format!("snapshot status {name}.db")).unwrap();
+        setup.etcdutl(&format!("snapshot restore {name}.db --data-dir {name}")).unwrap();
 
         let back = setup.etcd(name, "two", &address);
         let theirs = |words: &str| setup.etcdctl(&back.flags, words);
