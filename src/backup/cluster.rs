@@ -20,7 +20,7 @@ use meridian_proto::{
     op::{Answer, Op},
     v1,
 };
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 /// A cluster whose rows are copied. The simulation has its own, and so have the data directories of stopped nodes.
 pub trait Cluster: Send + Sync {
@@ -33,6 +33,11 @@ pub trait Cluster: Send + Sync {
     /// The quotas that the user sees.
     fn quotas(&self) -> BoxFuture<'_, Result<Vec<SavedQuota>, Error>> {
         Box::pin(std::future::ready(Ok(Vec::new())))
+    }
+
+    /// The revisions of the stores of etcd's API that the user sees, and that have a replica which answers.
+    fn etcd_revisions(&self) -> BoxFuture<'_, BTreeMap<String, u64>> {
+        Box::pin(async { BTreeMap::new() })
     }
 
     /// The rows that it knows to lack, in the keyspaces that the user sees.
@@ -132,6 +137,15 @@ impl Cluster for Connected {
         Box::pin(async move {
             let admin = self.client.admin().sharing_connection();
             Ok(self.insist(|| admin.quotas()).await?.into_iter().map(SavedQuota::of).collect())
+        })
+    }
+
+    fn etcd_revisions(&self) -> BoxFuture<'_, BTreeMap<String, u64>> {
+        Box::pin(async move {
+            // Nodes before 0.4 do not have this call, and their rows are saved anyway.
+            let admin = self.client.admin().sharing_connection();
+            let stores = self.insist(|| admin.etcd_stores()).await.unwrap_or_default();
+            stores.into_iter().filter_map(|store| Some((store.keyspace, store.figures?.revision))).collect()
         })
     }
 

@@ -16,6 +16,7 @@ use bytes::Bytes;
 use meridian_base::key::{KeyKind, Version};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
 use serde_json::{Value, json};
+use std::collections::BTreeMap;
 
 const FORMAT: u64 = 1;
 /// The format of a partial backup. Release 0.3 refuses it, and would otherwise take it for a whole one.
@@ -79,6 +80,9 @@ pub(crate) struct Content {
     /// The partitions of each keyspace, by which the next backup learns of recoveries.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) lineages: Vec<Lineage>,
+    /// The revision of each store of etcd's API, or 0 if no replica told it. Releases up to 0.6 write none.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) etcd_revisions: BTreeMap<String, u64>,
 }
 
 /// A keyspace in a backup.

@@ -99,7 +99,7 @@ pub use command::{Command, Entry, Op, Transaction, Write, fingerprint};
 pub use condition::Condition;
 pub use etcd::{
     EtcdLease,
-    jumps::{ETCD_REVISION_MARGIN, ETCD_REVISION_ROUNDED, etcd_revision_after_copy},
+    jumps::{ETCD_REVISION_MARGIN, ETCD_REVISION_OF_OLD_COPY, ETCD_REVISION_ROUNDED, etcd_revision_after_copy},
     value::{ETCD_REVISION_MAX, etcd_key_value, etcd_revision_of, is_etcd_value},
 };
 pub use extra::Hold;

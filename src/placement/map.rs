@@ -385,8 +385,19 @@ impl Map {
     /// Whether this is a store of etcd's API, or was one until it was dropped. Its partition is never split.
     #[must_use]
     pub fn is_for_etcd(&self, id: KeyspaceId) -> bool {
-        let dropped = self.policies.dropped.get(&id.0).map(|dropped| &dropped.name);
-        dropped.or_else(|| self.keyspaces().get(&id).map(|found| &found.name)).is_some_and(|name| is_etcd_store(name))
+        self.last_name(id).is_some_and(is_etcd_store)
+    }
+
+    /// The highest revision that was noted for the name of this store, or 0.
+    #[must_use]
+    pub fn noted_revision(&self, id: KeyspaceId) -> u64 {
+        self.last_name(id).map_or(0, |name| self.policies.noted_revision(name))
+    }
+
+    /// The name of a keyspace, or the one that it had before it was dropped.
+    fn last_name(&self, id: KeyspaceId) -> Option<&str> {
+        let dropped = self.policies.dropped.get(&id.0).map(|dropped| dropped.name.as_str());
+        dropped.or_else(|| self.keyspaces().get(&id).map(|found| found.name.as_str()))
     }
 
     /// The partition that holds `position`.

@@ -188,6 +188,12 @@ impl Policies {
         self.store_names.as_ref().map_or(0, |names| names.floor(name, keyspace))
     }
 
+    /// The highest revision that was noted for the stores of this name, or 0.
+    #[must_use]
+    pub fn noted_revision(&self, name: &str) -> u64 {
+        self.store_names.as_ref().map_or(0, |names| names.noted(name))
+    }
+
     /// The quota of a keyspace or a user. Without one, all its limits are 0.
     #[must_use]
     pub fn quota(&self, owner: Owner<'_>) -> Quota {

@@ -2,6 +2,7 @@
 //!
 //! Clients of etcd remember revisions, and resume their watches at them. A store that began below such a revision would skip events
 //! without an error. So a node notes the revision before it drops a store, and the next store of that name begins above it.
+//! It also notes a revision that is ahead of the clock, in case all replicas of the store are lost.
 //!
 //! These types are stored as protobuf messages, from feature level 5 on. Never change the number or the type of a field.
 
@@ -17,7 +18,7 @@ const UNUSED_MAX: usize = if cfg!(test) { 2 } else { 1_024 };
 /// A store counts fewer revisions than this above its floor, unless the node that drops it knows better. Part of the format.
 const COUNTED_MAX: u64 = 1_000_000_000;
 
-/// Notes the revision of a store that is about to lose its name.
+/// Notes the revision of a store that is about to lose its name, or is ahead of the clock. The store itself goes on.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct RetireStore {
     /// The name of its keyspace.
@@ -63,6 +64,10 @@ impl StoreNames {
     #[must_use]
     pub fn floor(&self, name: &str, keyspace: KeyspaceId) -> u64 {
         self.names.get(name).map_or(0, |floors| if floors.keyspace == keyspace.0 { floors.own } else { floors.others })
+    }
+
+    pub(crate) fn noted(&self, name: &str) -> u64 {
+        self.names.get(name).map_or(0, |floors| floors.others)
     }
 
     pub(crate) fn knows(&self, name: &str) -> bool {

@@ -31,6 +31,8 @@ pub struct StoppedRows {
     gaps: Vec<(KeyspaceId, Span)>,
     /// The positions of which rows may be missing.
     pub losses: Vec<(KeyspaceId, Span)>,
+    /// The revision of each store of etcd's API that has a replica here.
+    pub etcd_revisions: BTreeMap<String, u64>,
     faults: Vec<String>,
     /// The version of the last write.
     at: Version,
@@ -58,11 +60,17 @@ impl StoppedRows {
         let empty = |layout| kv::Store::new(kv::StoreConfig { layout, span: Span::all(), limits: Default::default() });
         let mut stores: BTreeMap<_, _> =
             map.keyspaces().values().map(|found| (found.id, empty(found.layout))).collect();
+        let mut etcd_revisions = BTreeMap::new();
         for piece in pieces {
+            if let Some(view) = piece.store.etcd() {
+                etcd_revisions.insert(map.keyspaces()[&piece.keyspace].name.clone(), view.revision().unsigned_abs());
+            }
             let before = stores.remove(&piece.keyspace).expect("each piece belongs to a keyspace of the map");
             stores.insert(piece.keyspace, before.with_rows_of(piece.store));
         }
-        Self { map, stores, gaps, losses, faults, at: at.unwrap_or_else(|| version_at(SystemClock.wall_ms())) }
+
+        let at = at.unwrap_or_else(|| version_at(SystemClock.wall_ms()));
+        Self { map, stores, gaps, losses, etcd_revisions, faults, at }
     }
 
     /// The newest map in the directories.

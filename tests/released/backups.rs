@@ -157,7 +157,10 @@ async fn is_restored(name: &str, target: &str) {
         assert_eq!(node.ok(&format!("kv scan --keyspace {keyspace} -o plain")), *rows, "the latest moment");
     }
     let every_key = json!({ "key": "AA==", "range_end": "AA==" });
-    assert_eq!(etcd_json::call(&node.etcd_address(), "kv/range", &every_key)["kvs"], expected.etcd);
+    let store = etcd_json::call(&node.etcd_address(), "kv/range", &every_key);
+    assert_eq!(store["kvs"], expected.etcd);
+    let revision: u64 = store["header"]["revision"].as_str().unwrap().parse().unwrap();
+    assert!(name > "0.6" || revision > 200_000_000_000_000, "{name} may have restored it to a higher one: {revision}");
     let user = Client::builder([node.address()]).token(&expected.token).connect().await.unwrap();
     assert!(user.keyspace("names").get("a").await.unwrap().is_some());
     assert_eq!(user.keyspace("names").put("a", "1").await.unwrap_err().kind(), ErrorKind::PermissionDenied);

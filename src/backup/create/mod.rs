@@ -387,6 +387,20 @@ impl Backup<'_> {
         Ok(denied)
     }
 
+    /// The revision of each saved store. It can be far above those of its keys, for example after a jump.
+    async fn etcd_revisions(&self) -> BTreeMap<String, u64> {
+        let names = self.manifest.keyspaces().iter().map(|saved| &saved.shape.name);
+        let stores: Vec<&String> = names.filter(|name| meridian_placement::is_etcd_store(name)).collect();
+        if stores.is_empty() {
+            return BTreeMap::new();
+        }
+
+        let told = self.cluster.etcd_revisions().await;
+        let before = &self.manifest.content.etcd_revisions;
+        let revision_of = |name: &String| told.get(name).or_else(|| before.get(name)).copied().unwrap_or(0);
+        stores.into_iter().map(|name| (name.clone(), revision_of(name))).collect()
+    }
+
     /// Writes the manifest. If another command has made that impossible, returns the reason.
     async fn complete(&mut self) -> Result<Option<String>, BackupError> {
         self.manifest.content.missing = [self.view.holes(), self.denied().await?, self.absent.clone()].concat();
@@ -394,6 +408,7 @@ impl Backup<'_> {
         let users = self.options.users.clone();
         self.manifest.content.users = users.map(|users| Binary(users.encode_to_vec().into()));
         self.manifest.set_quotas(std::mem::take(&mut self.quotas));
+        self.manifest.content.etcd_revisions = self.etcd_revisions().await;
         // The target may have been emptied meanwhile, or another command may have removed the backup that this one builds on.
         if let Some(path) = find_lost_rows(self.target, &self.manifest).await? {
             return Ok(Some(format!("it has lost {path} while the backup was made; make another one")));

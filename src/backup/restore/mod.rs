@@ -119,6 +119,8 @@ pub fn restore<'a>(
             progress.expect(if options.part().is_all() { saved.rows_estimate() } else { 0 });
         }
         let marks = mark_all(cluster, manifest, options, &chosen, &existing).await?;
+        let has_store = chosen.iter().any(|(_, name)| is_etcd_store(name));
+        let newest = if has_store { revisions::newest_backup(target, options.key.as_ref()).await } else { None };
         let (mut all, too_large) = (Vec::new(), RefCell::new(TooLarge::default()));
         for (saved, name) in chosen {
             let is_new = found(&name).is_none() || !options.missing;
@@ -134,6 +136,7 @@ pub fn restore<'a>(
                 saved_ms: manifest.moment().time_ms,
                 chosen: options.revision_jump,
                 is_continued: is_etcd_store(&name) && (is_same || has_rows(cluster, &name).await?),
+                reached: revisions::reached_revision(&saved.shape.name, manifest, newest.as_ref()),
             };
             let writer = Writer {
                 cluster,
@@ -160,6 +163,7 @@ pub fn restore<'a>(
             let filled = Filled { saved: &saved.shape, quota, now: &now, is_new, has_chosen_replicas, was_limited };
             let mut warnings = filled.restore_settings(cluster).await?;
             warnings.extend(zone_warning);
+            warnings.extend(writer.revisions.as_ref().and_then(|revisions| revisions.warning(writer.now_ms())));
             if too_large.borrow().count == refused_before {
                 marks.end(&saved.shape.name, &restored.losses).await?;
             }

@@ -5,9 +5,11 @@
 //!
 //! Invariant: the revision is raised before the rows that need it are written. So an interruption does no harm.
 
-use crate::{Cluster as _, Connected, cluster::mismatched};
+use crate::{Cluster as _, Connected, Key, Manifest, Series, Target, cluster::mismatched};
 use meridian_base::error::Error;
-use meridian_kv::{ETCD_REVISION_MAX, etcd_revision_after_copy, etcd_revision_of};
+use meridian_kv::{
+    ETCD_REVISION_MAX, ETCD_REVISION_OF_OLD_COPY, ETCD_REVISION_ROUNDED, etcd_revision_after_copy, etcd_revision_of,
+};
 use meridian_proto::{
     op::{Answer, Op},
     v1,
@@ -34,6 +36,21 @@ pub(super) struct RevisionJump {
     pub(super) chosen: Option<u64>,
     /// Whether the store is in use, or replaces the one of the backup in its cluster.
     pub(super) is_continued: bool,
+    /// See [`reached_revision`].
+    pub(super) reached: Option<u64>,
+}
+
+/// The newest backup in a target. A restore of another one goes on if it cannot be read.
+pub(super) async fn newest_backup(target: &Target, key: Option<&Key>) -> Option<Manifest> {
+    let series = Series::read(target).await.ok()?;
+    let newest = series.complete.iter().max_by_key(|backup| backup.time_ms)?;
+    series.manifest(target, &newest.id, key).await.ok()
+}
+
+/// The highest revision that these backups know of a keyspace. `None`: it is a store, and only releases up to 0.6 have saved it.
+pub(super) fn reached_revision(name: &str, restored: &Manifest, newest: Option<&Manifest>) -> Option<u64> {
+    let known = newest.into_iter().chain([restored]).filter_map(|backup| backup.content.etcd_revisions.get(name));
+    known.copied().max().or_else(|| (!meridian_placement::is_etcd_store(name)).then_some(0))
 }
 
 impl RevisionJump {
@@ -42,7 +59,10 @@ impl RevisionJump {
         match self.chosen {
             Some(jump) => newest.unsigned_abs().saturating_add(jump).min(ETCD_REVISION_MAX - 1),
             None if self.is_continued && before > 1 && before >= newest.unsigned_abs() => before,
-            None => etcd_revision_after_copy(newest, self.saved_ms, now_ms),
+            None => {
+                let reached = self.reached.unwrap_or(ETCD_REVISION_OF_OLD_COPY).cast_signed();
+                etcd_revision_after_copy(newest.max(reached), self.saved_ms, now_ms)
+            }
         }
     }
 }
@@ -95,6 +115,21 @@ impl<'a> Revisions<'a> {
             self.advance(reached + 1).await?;
         }
         Ok(())
+    }
+
+    /// Says so if the revision has become large although those of the keys are not.
+    pub(super) fn warning(&self, now_ms: u64) -> Option<String> {
+        let (before, newest) = self.before.get().zip(self.raised_for.get())?;
+        let was_small = before.max(newest.unsigned_abs()) < ETCD_REVISION_ROUNDED;
+        let is_large = self.jump.target(before, newest, now_ms) >= ETCD_REVISION_ROUNDED;
+
+        (was_small && is_large && self.jump.chosen.is_none()).then(|| {
+            format!(
+                "the revision of {} has 15 or more digits now, to pass all that it may have had. Clients in Lua, such as APISIX, \
+                 round it. For them, restore with --revision-jump, into a new cluster or under a new name",
+                self.keyspace
+            )
+        })
     }
 
     /// Returns the revision afterwards.

@@ -27,6 +27,9 @@ const SLOW: RevisionClock = RevisionClock { zero_ms: 1_767_225_600_000, per_ms: 
 /// Microseconds since 2020. Releases up to 0.6 jump by this clock, so it also bounds the stores that they have restored.
 const FAST: RevisionClock = RevisionClock { zero_ms: 1_577_836_800_000, per_ms: 1_000 };
 
+/// Stands for the revision of a copy that a release up to 0.6 has made. That release may also have restored it, by the fast clock.
+pub const ETCD_REVISION_OF_OLD_COPY: u64 = ETCD_REVISION_ROUNDED;
+
 /// The revision with which a store goes on at `now_ms` from a copy, which was made at `copied_ms` and has revisions up to
 /// `newest`. The same copy may have been used before, and clients may remember the revisions that followed then.
 #[must_use]

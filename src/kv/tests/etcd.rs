@@ -243,20 +243,21 @@ fn a_recovered_store_jumps_over_the_revisions_that_may_be_lost() {
 #[test]
 fn a_store_that_goes_on_from_one_copy_twice_gives_out_no_revision_twice() {
     const YEAR_2030_MS: u64 = 1_893_456_000_000;
-    let resumed = |is_lost: bool, now_ms, jump| {
+    let resumed = |is_lost: bool, now_ms, jump, reached| {
         let mut log = Log::all();
         if !is_lost {
             log.change((1, true));
         }
         log.store.reset_bounds(100, Span::all(), 2);
-        log.store.resume_etcd(now_ms, jump);
+        log.store.resume_etcd(now_ms, jump, reached);
         assert_eq!(log.store.etcd().unwrap().first_watchable(), log.revision());
         log.revision()
     };
     for is_lost in [false, true] {
-        assert_eq!(resumed(is_lost, YEAR_2030_MS + 1, None) - resumed(is_lost, YEAR_2030_MS, None), 50);
+        assert_eq!(resumed(is_lost, YEAR_2030_MS + 1, None, 0) - resumed(is_lost, YEAR_2030_MS, None, 0), 50);
+        assert!(resumed(is_lost, YEAR_2030_MS, None, 1 << 52) > 1 << 52);
     }
-    assert_eq!(resumed(false, YEAR_2030_MS, Some(1_000)), 1_002);
+    assert_eq!(resumed(false, YEAR_2030_MS, Some(1_000), 1 << 52), 1_002);
 
     let after = |newest, later_ms| etcd_revision_after_copy(newest, YEAR_2030_MS, YEAR_2030_MS + later_ms);
     assert_eq!([after(7, 0), after(7, 2)], [6_311_520_000_000, 6_311_520_000_100]);

@@ -212,7 +212,8 @@ pub async fn recover_partition(node: &Node, survey: &Survey, deadline: Instant) 
             let now_ms = node.now_ms();
             let mut asked = BeginEmpty::new(&map, partition, host, now_ms);
             if map.is_for_etcd(partition.keyspace) {
-                asked.revision = Some(meridian_kv::etcd_revision_after_copy(0, now_ms, now_ms));
+                let noted = map.noted_revision(partition.keyspace);
+                asked.revision = Some(meridian_kv::etcd_revision_after_copy(noted.cast_signed(), now_ms, now_ms));
             }
             Command::BeginEmpty(asked)
         }

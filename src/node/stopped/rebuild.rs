@@ -47,7 +47,10 @@ pub async fn continue_alone(
         Piece { keyspace, store, id: None, last: LogPosition::default() }
     }));
     for piece in pieces.iter_mut().filter(|piece| map.is_for_etcd(piece.keyspace)) {
-        piece.store.resume_etcd(wall_ms, revision_jump);
+        let is_old = map.feature_level() < meridian_placement::store_names::SMALL_REVISIONS;
+        let least = if is_old { kv::ETCD_REVISION_OF_OLD_COPY } else { 0 };
+        let noted = map.noted_revision(piece.keyspace);
+        piece.store.resume_etcd(wall_ms, revision_jump, noted.max(least));
     }
     let kept = |Piece { keyspace, store, id, last }: &Piece| {
         let (span, bounds) = (store.span().clone(), store.epoch());

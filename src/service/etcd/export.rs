@@ -23,8 +23,8 @@ use std::{sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep};
 
 const RELAYED_EXPORT: Level = Level::SEVENTH;
-/// Longest wait for the newest writes, and for memory.
-const BEGIN_MAX: Duration = Duration::from_secs(7);
+/// Longest wait for the newest writes, and for memory. A replica behind a slow link can lag by many seconds.
+const BEGIN_MAX: Duration = Duration::from_secs(60);
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 /// The window of keys has these bytes, if the budget for answers has eight times as many left.
 const WINDOW_BYTES: u64 = 24 << 20;

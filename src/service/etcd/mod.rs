@@ -9,7 +9,7 @@
 //! | `forwarding` | has another node execute a request |
 //! | `relay` | carries a stream or a long reply from a replica to another node |
 //! | `pace`, `answers`, `allowance` | limit the share of a node that one store takes: time, memory, and both for one request |
-//! | `revision_floor` | notes the revision of a store that is dropped |
+//! | `revision_floor` | notes the revision of a store that is dropped, or ahead of the clock |
 //! | `elections` | the services `Lock` and `Election` |
 //! | `service` | decides which node executes a request, and tries again; creates the store |
 //! | `health` | answers probes, and knows the alarms |

@@ -41,6 +41,23 @@ pub async fn retire_store(node: &Node, name: &str, deadline: Instant) -> Result<
         }
     };
 
+    note(node, name, revision, deadline).await
+}
+
+/// The revision that the placement driver should note for a store that has reached `revision`. `None`: if the store were lost
+/// now, the next one would begin above it anyway.
+pub(super) fn revision_to_note(node: &Node, name: &str, revision: u64) -> Option<u64> {
+    let now_ms = node.now_ms();
+    let is_ahead = revision > etcd_revision_after_copy(0, now_ms, now_ms);
+    let noted = node.routing().look().policies().noted_revision(name);
+    let is_near_noted = (revision + ETCD_REVISION_MARGIN / 2).min(ETCD_REVISION_MAX - 1) > noted;
+
+    let is_due = is_ahead && is_near_noted && node.feature_level().is_at_least(Level::FIFTH);
+    is_due.then(|| (revision + ETCD_REVISION_MARGIN).min(ETCD_REVISION_MAX - 1))
+}
+
+/// Lets every later store of this name begin at `revision` or above.
+pub(super) async fn note(node: &Node, name: &str, revision: u64, deadline: Instant) -> Result<(), Error> {
     let counted_max = node.feature_level().is_at_least(SMALL_REVISIONS).then_some(ETCD_REVISION_MARGIN);
     let command = Command::RetireStore(RetireStore { name: name.to_owned(), revision, counted_max });
     node.driver().execute(&command, deadline).await.map(drop)

@@ -7,6 +7,7 @@ use super::{
     members::Own,
     relay::{self, Ask, Outlets, Question},
     replica::{Replica, store_of},
+    revision_floor,
     service::{Etcd, Shared},
 };
 use bytes::Bytes;
@@ -172,6 +173,7 @@ async fn upkeep(stores: Weak<Stores>, routing: Arc<Routing>) {
             counted += elapsed;
             stores.outlets.close_idle();
             used.iter().for_each(|etcd| figures::sample(etcd));
+            used.iter().for_each(note_revision);
             for (requests, rate) in stores.used.read().values().map(|etcd| &etcd.requests) {
                 rate.store((requests.swap(0, Relaxed) as f64 / elapsed.as_secs_f64()).ceil() as u64, Relaxed);
             }
@@ -183,6 +185,20 @@ async fn upkeep(stores: Weak<Stores>, routing: Arc<Routing>) {
             routing.newer_than(version).await;
         }
     }
+}
+
+/// Lets the leader of a store tell the placement driver of a revision that is ahead of the clock. The next round repeats a failure.
+fn note_revision(etcd: &Arc<Etcd>) {
+    let sampled = etcd.sampled_revision.load(Relaxed);
+    let Some(revision) = revision_floor::revision_to_note(&etcd.node, &etcd.name, sampled) else { return };
+    if Replica::of(&etcd.node, &etcd.name).and_then(|replica| replica.leader()) != Some(etcd.node.id()) {
+        return;
+    }
+
+    let etcd = Arc::clone(etcd);
+    env::spawn(async move {
+        let _repeated = revision_floor::note(&etcd.node, &etcd.name, revision, Instant::now() + RATE_OVER).await;
+    });
 }
 
 /// Answers the frames of one kind.

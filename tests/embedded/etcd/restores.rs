@@ -4,12 +4,13 @@ use super::{
     operations::watch_of,
     support::{Caller, range, start},
 };
-use crate::support::{Cluster, PATIENCE, virtual_time};
+use crate::support::{Cluster, PATIENCE, eventually, virtual_time};
 use meridian::{
     backup::{self, BackupError, Connected, CreateOptions, Manifest, Progress, RestoreOptions, Restored, Target},
     error::Reason,
     etcd::{Method, pb},
     node::config::{Limits, NodeConfig},
+    proto::v1,
 };
 
 pub(super) async fn connected(cluster: &Cluster) -> Connected {
@@ -110,6 +111,48 @@ async fn the_revision_jumps_only_if_the_highest_one_is_unknown() {
         assert!(expected.contains(&revision(&callers[0]).await), "{revision_jump:?}");
         get_key_back(&fresh, &callers[0]).await;
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_cluster_passes_a_revision_that_was_ahead_of_the_clock_and_of_all_keys() {
+    let _time = virtual_time();
+    let (cluster, callers) = start(1).await;
+    callers[0].put("k", "", 0).await.unwrap();
+    let older = Saved::of(&cluster).await;
+
+    for (ahead, warnings) in [(90_000_000_000_000, 0), (1 << 52, 1)] {
+        cluster.client().await.admin().advance_etcd(ahead).await.unwrap();
+        let (options, progress) = (CreateOptions::default(), Progress::default());
+        backup::create(&connected(&cluster).await, &older.0, &options, &progress).await.unwrap();
+
+        for saved in [&older, &Saved::of(&cluster).await] {
+            let (fresh, callers) = start(1).await;
+            let restored = saved.restore(&fresh, "_etcd", false).await.unwrap();
+            assert!(revision(&callers[0]).await.unsigned_abs() > ahead);
+            assert_eq!(restored.warnings.len(), warnings, "{:?}", restored.warnings);
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_store_that_was_ahead_of_the_clock_passes_its_revision_after_it_has_lost_all_replicas() {
+    const AHEAD: u64 = 90_000_000_000_000;
+    let _time = virtual_time();
+    let (mut cluster, _callers) = start(3).await;
+    cluster.create_split("_etcd.alone", &[], 1).await;
+    let store = cluster.led("_etcd.alone").await;
+    cluster.client().await.admin().advance_etcd_store("_etcd.alone", AHEAD).await.unwrap();
+    tokio::time::sleep(std::time::Duration::from_secs(5)).await;
+    let lost = cluster.index_of(store.leader);
+    cluster.dev.kill(lost);
+
+    let left = cluster.running()[0];
+    let recover = v1::RecoverPartitionRequest { partition: store.id, accept_data_loss: true, from: 0 };
+    eventually("a recovery", async || cluster.admin(left).await.recover_partition(recover).await.ok()).await;
+
+    let map = cluster.dev.node(left).unwrap().node().unwrap().routing().map();
+    let floor = map.policies().revision_floor("_etcd.alone", map.etcd_store("_etcd.alone").unwrap().keyspace);
+    assert!((AHEAD..AHEAD + 2_000_000_000).contains(&floor), "{floor}");
 }
 
 #[tokio::test(start_paused = true)]

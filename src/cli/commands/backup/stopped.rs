@@ -10,7 +10,7 @@ use meridian_proto::{
     v1,
 };
 use meridian_server::stopped::StoppedRows;
-use std::path::PathBuf;
+use std::{collections::BTreeMap, path::PathBuf};
 
 /// Data directories, which answer as a cluster would.
 pub(super) struct Directories(StoppedRows);
@@ -78,6 +78,10 @@ impl Cluster for Directories {
 
     fn quotas(&self) -> BoxFuture<'_, Result<Vec<SavedQuota>, Error>> {
         Box::pin(ready(Ok(SavedQuota::all_in(self.0.map()))))
+    }
+
+    fn etcd_revisions(&self) -> BoxFuture<'_, BTreeMap<String, u64>> {
+        Box::pin(ready(self.0.etcd_revisions.clone()))
     }
 
     /// The id differs from that of the running cluster. Its incremental backups must not build on this one, whose partitions

@@ -92,8 +92,8 @@ impl Store {
     /// Lets the store go on at `now_ms` from a data directory, of which there may be other copies. A partition that is not
     /// the store yet becomes it. This is no log entry, so it is only for the first replica of a new group.
     ///
-    /// `jump` is the operator's choice of how far the revision rises.
-    pub fn resume_etcd(&mut self, now_ms: u64, jump: Option<u64>) {
+    /// `jump` is the operator's choice of how far the revision rises. Without it, the revision also passes `reached`.
+    pub fn resume_etcd(&mut self, now_ms: u64, jump: Option<u64>, reached: u64) {
         let mut copied_ms = self.state.last_version >> VERSION_COUNTER_BITS;
         if self.etcd().is_none() {
             self.open_etcd();
@@ -106,7 +106,7 @@ impl Store {
         let known = (etcd.revisions.last() - REVISION_JUMP).max(1);
         let revision = match jump {
             Some(jump) => known.unsigned_abs().saturating_add(jump).min(ETCD_REVISION_MAX - 1),
-            None => etcd_revision_after_copy(known, copied_ms, now_ms),
+            None => etcd_revision_after_copy(known.max(reached.cast_signed()), copied_ms, now_ms),
         };
         etcd.compacted = revision.cast_signed().max(known + 1);
         etcd.revisions = Revisions::new(etcd.compacted, version);
