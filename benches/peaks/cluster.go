@@ -136,13 +136,23 @@ func (c *cluster) queuedKiB() (queued [3]int) {
 	return queued
 }
 
+// usage is the memory of one node in MiB, and the part of it that sockets take.
+type usage struct{ all, sockets int }
+
+func (u usage) orLarger(other usage) usage {
+	if other.all > u.all {
+		return other
+	}
+	return u
+}
+
 // largestMiB returns the anonymous memory and the queues of the largest node. The kernel can reclaim mapped files, such as etcd's
 // database.
-func (c *cluster) largestMiB(queuedKiB [3]int) (most int) {
+func (c *cluster) largestMiB(queuedKiB [3]int) (most usage) {
 	for index := range c.nodes {
 		status, _ := os.ReadFile(fmt.Sprintf("/proc/%d/status", c.nodes[index].Load().Process.Pid))
 		if _, rest, isRunning := strings.Cut(string(status), "RssAnon:"); isRunning {
-			most = max(most, (must(strconv.Atoi(strings.Fields(rest)[0]))+queuedKiB[index])>>10)
+			most = most.orLarger(usage{(must(strconv.Atoi(strings.Fields(rest)[0])) + queuedKiB[index]) >> 10, queuedKiB[index] >> 10})
 		}
 	}
 	return most

@@ -117,13 +117,13 @@ func measure(nodes *cluster, name string, loads ...load) {
 		}()
 	}
 
-	var peak int
+	var peak usage
 	var sampler sync.WaitGroup
 	sampler.Go(func() {
 		for running.Load() > 0 {
 			queued := nodes.queuedKiB()
 			for range 20 {
-				peak = max(peak, nodes.largestMiB(queued))
+				peak = peak.orLarger(nodes.largestMiB(queued))
 				time.Sleep(10 * time.Millisecond)
 			}
 		}
@@ -144,7 +144,8 @@ func measure(nodes *cluster, name string, loads ...load) {
 	}
 
 	sampler.Wait()
-	fmt.Printf("%-20s peak %5d MiB of %d; %d of %d small calls failed\n", name, peak, *limitMiB, failures, calls)
+	fmt.Printf("%-20s peak %5d MiB of %d, %3d in sockets; %d of %d small calls failed\n",
+		name, peak.all, *limitMiB, peak.sockets, failures, calls)
 }
 
 func main() {

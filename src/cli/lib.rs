@@ -118,7 +118,9 @@ pub fn main(manual: &'static [commands::docs::Page]) -> ExitCode {
     let matches = parse_arguments().unwrap_or_else(|error| error.exit());
     let mut cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     cli.options.complete(&matches);
-    if !matches!(cli.command, Command::Start(_)) && !supervise::keeper::is_this_process() {
+    if matches!(cli.command, Command::Start(_)) {
+        commands::start::small_container::tune_allocator();
+    } else if !supervise::keeper::is_this_process() {
         let variables: Vec<_> = std::env::vars_os().collect();
         for warning in commands::start::config::misspelt_options(&variables) {
             print_message(&format!("warning: {warning}"));

@@ -71,7 +71,7 @@ pub use meridian_service::responder::Responder;
 #[cfg(debug_assertions)]
 #[doc(hidden)]
 pub use port::authority::fuzz as fuzz_authority;
-pub use process::memory::dedicate_process;
+pub use process::memory::{dedicate_process, is_small_process};
 
 use futures_util::future::BoxFuture;
 use meridian_base::error::Error;

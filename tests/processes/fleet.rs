@@ -146,6 +146,15 @@ impl Fleet {
         assert!(self.nodes[index].replace(child).is_none(), "the node runs already");
     }
 
+    /// Starts a node by a program that gets the node's command as its last arguments.
+    #[cfg(target_os = "linux")]
+    pub(crate) fn start_through(&mut self, index: usize, wrapper: &mut Command) {
+        let node = self.command(index);
+        let log = File::options().append(true).open(self.log(index)).unwrap();
+        let child = wrapper.arg(node.get_program()).args(node.get_args()).stdout(Stdio::null()).stderr(log).spawn();
+        assert!(self.nodes[index].replace(child.unwrap()).is_none(), "the node runs already");
+    }
+
     /// Starts a node that joins the process at this address, and is not told about the other nodes.
     pub(crate) fn start_joining(&mut self, index: usize, join: &str) {
         let child = self.command_joining(index, &[join.to_owned()]).spawn().unwrap();

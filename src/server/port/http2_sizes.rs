@@ -3,8 +3,9 @@
 use meridian_node::Budgets;
 use meridian_proto::HTTP2_FRAME_BYTES;
 
-/// A process that may use less memory than this gets small buffers. They cost some speed with large messages and on long links.
-const SMALL_PROCESS_BYTES: u64 = 1 << 30;
+/// A process that may use less memory than this gets small buffers, and returns freed memory sooner. That costs some speed with
+/// large messages and on long links.
+pub(crate) const SMALL_PROCESS_BYTES: u64 = 1 << 30;
 
 /// All in bytes.
 #[derive(Clone, Copy)]

@@ -6,6 +6,7 @@
 //! groups count as well. In version 1, `memory.stat` tells them even if the parents are not mounted.
 
 use super::charges::{Charges, figure};
+use crate::port::http2_sizes::SMALL_PROCESS_BYTES;
 use meridian_node::{
     Meter,
     config::{NodeConfig, Storage},
@@ -32,6 +33,12 @@ static IS_DEDICATED: AtomicBool = AtomicBool::new(false);
 /// Says that this process runs one node and nothing else. `memory.bytes_max` then limits the whole process.
 pub fn dedicate_process() {
     IS_DEDICATED.store(true, Ordering::Relaxed);
+}
+
+/// Whether the kernel allows this process less than 1 GiB.
+#[must_use]
+pub fn is_small_process() -> bool {
+    machine_bytes(Path::new("/")).is_some_and(|bytes| bytes < SMALL_PROCESS_BYTES)
 }
 
 /// Measures this process for a node with these settings. Without a data directory, its files are in the process too.

@@ -186,3 +186,28 @@ async fn unclean_starts_are_named_until_a_clean_one_and_the_process_has_its_metr
     fleet.start_all();
     metrics_with(&fleet, 0).await;
 }
+
+#[tokio::test]
+#[ignore = "needs unshare, of util-linux"]
+async fn only_a_node_in_a_small_container_returns_freed_memory_sooner() {
+    const DELAY: &str = "MIMALLOC_PURGE_DELAY";
+    const IN_GROUP: &str =
+        r#"for name in cgroup mountinfo; do mount --bind "$0/$name" /proc/$$/$name; done; exec "$@""#;
+    let mut fleet = Fleet::start(1, &[]).await;
+    let group = tempfile::tempdir().unwrap();
+    let write = |name: &str, text: &str| fs::write(group.path().join(name), text).unwrap();
+    write("cgroup", "0::/");
+    write("mountinfo", &format!("2 1 0:2 / {} ro - cgroup2 cgroup2 rw", group.path().display()));
+
+    for (limit_mib, chosen, expected) in [(256, None, Some("=50")), (256, Some("7"), Some("=7")), (1_024, None, None)] {
+        write("memory.max", &(limit_mib * MIB).to_string());
+        let mut container = std::process::Command::new("unshare");
+        container.args(["--map-root-user", "--mount", "sh", "-ec", IN_GROUP]).arg(group.path());
+        fleet.kill([0]);
+        fleet.start_through(0, container.env_remove(DELAY).envs(chosen.map(|ms| (DELAY, ms))));
+        fleet.healthy().await;
+
+        let variables = fs::read(format!("/proc/{}/environ", fleet.process(0))).unwrap();
+        assert_eq!(String::from_utf8_lossy(&variables).split('\0').find_map(|one| one.strip_prefix(DELAY)), expected);
+    }
+}

@@ -5,6 +5,7 @@
 //! * SIGHUP does not end the node, and neither does output that cannot be written.
 
 pub mod config;
+pub(crate) mod small_container;
 
 use crate::{
     failure::Failure,
