@@ -18,14 +18,16 @@
 //! * entries are forgotten in the order of their versions.
 
 use super::row::{PackedRow, RowRef, StoredRow};
+use super::sides;
 use bytes::Bytes;
 use meridian_base::plant::{Bug, planted};
 use meridian_base::{
     invariant,
-    key::{Layout, Span, Version, position, successor},
+    key::{Layout, Span, Version, successor},
 };
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
+use std::mem::take;
 use std::ops::Bound::{Excluded, Included, Unbounded};
 use std::sync::Arc;
 
@@ -342,13 +344,24 @@ impl History {
         right.horizons = self.horizons.split_off(at);
         right.horizons.remove(at);
         right.horizons.insert(Bytes::new(), first);
-        let is_right = |key: &Key| position(layout, &Bytes::copy_from_slice(key)).as_ref() >= at;
-        let moved: Vec<(Version, Key)> = self.changes.keys().filter(|(_, key)| is_right(key)).cloned().collect();
-        for (version, key) in moved {
-            let before = self.changes.remove(&(version, Arc::clone(&key))).flatten();
-            self.bytes -= entry_bytes(&key, before.as_ref());
-            self.by_key.remove(&(Arc::clone(&key), version));
-            right.add(&key, version, before);
+
+        // Requests wait meanwhile. Building a tree from sorted entries needs no search for each of them.
+        let moves = |key: &Key| match layout {
+            Layout::Ordered => **key >= *at,
+            Layout::Hashed => sides::side_of(key, at) == sides::MOVES,
+        };
+        let (moved, kept): (Vec<_>, Vec<_>) = take(&mut self.changes).into_iter().partition(|((_, key), _)| moves(key));
+        right.bytes = moved.iter().map(|((_, key), before)| entry_bytes(key, before.as_ref())).sum();
+        self.bytes -= right.bytes;
+        right.changes = BTreeMap::from_iter(moved);
+        self.changes = BTreeMap::from_iter(kept);
+
+        if layout == Layout::Ordered {
+            right.by_key = self.by_key.split_off(&(Key::from(at), 0));
+        } else {
+            let (moved, kept): (Vec<_>, Vec<_>) = take(&mut self.by_key).into_iter().partition(|(key, _)| moves(key));
+            right.by_key = BTreeSet::from_iter(moved);
+            self.by_key = BTreeSet::from_iter(kept);
         }
         right
     }
