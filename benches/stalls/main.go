@@ -12,8 +12,8 @@ import (
 	"log"
 	"math/rand/v2"
 	"os"
+	"regexp"
 	"slices"
-	"strings"
 	"sync"
 	"time"
 )
@@ -34,7 +34,7 @@ var (
 	mebibytes = flag.Int("mib", 1024, "size of the rows")
 	rate      = flag.Int("rate", 1000, "calls per second, of which half are puts")
 	least     = flag.Duration("length", 10*time.Second, "shortest measurement")
-	only      = flag.String("only", "", "measure only the upkeep whose name has this text")
+	only      = flag.String("only", "", "measure only the upkeep whose name matches this regular expression")
 	ctx       = context.Background()
 	noise     = randomBytes(1 << 20)
 )
@@ -171,13 +171,15 @@ func main() {
 		log.Fatal("-store must name a store, and -rate and -mib must be positive; see -help")
 	}
 
+	wanted := must(regexp.Compile(*only))
+
 	all := newNodes()
 	defer all.remove()
 	s := start(all)
 	fill("k", 1, s.putAll)
 
 	for _, work := range append([]upkeep{{name: "rest"}}, s.upkeep()...) {
-		if !strings.Contains(work.name, *only) {
+		if !wanted.MatchString(work.name) {
 			continue
 		}
 		all.awaitQuietDisk()

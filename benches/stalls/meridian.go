@@ -9,6 +9,8 @@ import (
 	"fmt"
 	"io/fs"
 	"log"
+	"net/http"
+	"os"
 	"os/exec"
 	"path/filepath"
 	"strings"
@@ -41,7 +43,7 @@ func (s *meridianStore) addNode() {
 }
 
 func (s *meridianStore) try(line string) ([]byte, error) {
-	output, err := exec.Command(*program, append(strings.Fields(line), "--deadline", "2m", "--endpoints", s.addresses[0])...).Output()
+	output, err := exec.Command(*program, append(strings.Fields(line), "--deadline", "5m", "--endpoints", s.addresses[0])...).Output()
 	if failure, hasRun := errors.AsType[*exec.ExitError](err); hasRun {
 		return nil, fmt.Errorf("meridian %s: %s%s", line, output, failure.Stderr)
 	}
@@ -100,9 +102,30 @@ func (s *meridianStore) upkeep() []upkeep {
 		{"scrub", nil, s.command("cluster verify")},
 		{"backup", nil, s.command("backup create " + filepath.Join(s.dir, "backup"))},
 		massExpiry(expiring, func() bool { return must(s.rows.Count(ctx, meridian.Prefix("t"))) == 0 }),
+		{"kill and start", nil, func() { s.restartUntilHealthy(0, func(string) {}) }},
+		{"repair", nil, func() { s.restartUntilHealthy(1, s.loseDisk) }},
+		{"move", nil, move},
 		{"split", fillHistory, s.command("partition split --keyspace default --at " + key("k", rows()/2))},
-		{"move", s.command("keyspace alter default --history 0"), move},
 	}
+}
+
+func (s *meridianStore) restartUntilHealthy(index int, meanwhile func(folder string)) {
+	s.restart(index, meanwhile)
+	await("the node has caught up", func() bool {
+		answer, err := http.Get("http://" + s.seconds[index] + "/readyz")
+		return err == nil && answer.Body.Close() == nil && answer.StatusCode == http.StatusOK
+	})
+	await("the cluster is healthy", func() bool {
+		var status struct{ Healthy bool }
+		output, err := s.try("cluster status -o json")
+		return err == nil && json.Unmarshal(output, &status) == nil && status.Healthy
+	})
+}
+
+// loseDisk lets an empty node take the place of the second one.
+func (s *meridianStore) loseDisk(folder string) {
+	must(0, os.RemoveAll(folder))
+	await("the node counts as dead", func() bool { _, err := s.try("node replace " + s.addresses[1]); return err == nil })
 }
 
 // provokeSnapshot overwrites rows until a node begins a snapshot, for which there is no command.

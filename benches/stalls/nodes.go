@@ -46,11 +46,26 @@ func newNodes() *nodes {
 func (n *nodes) start(program string, flags ...string) {
 	folder := filepath.Join(n.dir, strconv.Itoa(len(n.running)))
 	must(0, os.Mkdir(folder, 0o700))
-	node := exec.Command(program, append(flags, folder)...)
+	n.running = append(n.running, launch(program, append(flags, folder)))
+}
+
+// restart kills a node, calls `meanwhile` with its folder, and starts it again.
+func (n *nodes) restart(index int, meanwhile func(folder string)) {
+	old := n.running[index]
+	must(0, old.Process.Kill())
+	// It reports the signal.
+	_ = old.Wait()
+
+	meanwhile(old.Args[len(old.Args)-1])
+	n.running[index] = launch(old.Path, old.Args[1:])
+}
+
+func launch(program string, words []string) *exec.Cmd {
+	node := exec.Command(program, words...)
 	// A panic in a goroutine skips the deferred call that stops the nodes.
 	node.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
 	must(0, node.Start())
-	n.running = append(n.running, node)
+	return node
 }
 
 func (n *nodes) remove() {

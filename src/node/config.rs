@@ -149,8 +149,8 @@ define_settings! {
         #[setting("down_after_ms", flag = "down-after", value = "DURATION", allowed = bounds::DOWN_AFTER_MS_MIN..=u64::MAX)]
         down_after_ms: u64 = 300_000,
 
-        /// A partition with this many bytes of rows is split in two. `auto` follows the cluster, between 64MiB and 1GiB,
-        /// so that each node can lead a partition. Use the same value on every node.
+        /// A partition with this many bytes of rows is split in two. `auto` follows the number of nodes and their memory,
+        /// between 64MiB and 6GiB. Use the same value on every node.
         // `placement::planner::split_size` has the rule and the reasons.
         #[setting("split_bytes", flag = "split-bytes", value = "BYTES", allowed = bounds::SPLIT_BYTES_MIN..=u64::MAX)]
         split_bytes: Option<u64> = None,

@@ -168,6 +168,8 @@ impl Leader {
             node.conditions.update(|own| own.rebalancing = self.balancer.progress());
             merge::start_planned(node, &node.routing.map());
         }
+
+        split::postpone_large_moves(node, state.map(), &health, &mut decisions);
         decisions
     }
 
@@ -209,6 +211,7 @@ impl Leader {
         placement::Liveness {
             health,
             etcd_ports: node.conditions.etcd_ports(node.id()),
+            memory_limits: nodes.iter().filter_map(|id| Some((*id, node.memory_use_of(*id)?.limit))).collect(),
             full: nodes.into_iter().filter(is_full).collect(),
             behind: node.conditions.behind(),
             ..placement::Liveness::default()

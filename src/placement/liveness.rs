@@ -42,6 +42,8 @@ pub struct Liveness {
     pub etcd_ports: BTreeSet<NodeId>,
     /// The nodes whose memory or disk is full.
     pub full: BTreeSet<NodeId>,
+    /// The setting `memory.bytes_max` of each node that has told it. 0: no limit.
+    pub memory_limits: BTreeMap<NodeId, u64>,
     /// For each group, the members that have lacked log entries for some time.
     pub behind: BTreeMap<PartitionId, BTreeSet<NodeId>>,
     /// Which nodes are short of a resource.

@@ -220,6 +220,16 @@ impl Store {
         self.snapshot.is_some()
     }
 
+    /// Whether the running snapshot keeps many old rows in memory, because writes have replaced them.
+    #[must_use]
+    pub fn has_large_undo_log(&self) -> bool {
+        /// An undo log is large from this part of the rows on, and from this size on.
+        const PART: u64 = 16;
+        const BYTES_MIN: u64 = if cfg!(test) { 4 << 10 } else { 64 << 20 };
+
+        self.state.table.undo_bytes() >= BYTES_MIN.max(self.bytes() / PART)
+    }
+
     /// A snapshot of the current state in one piece, for [`Change::Absorb`](super::Change::Absorb). Copies all rows, so
     /// the partition should be small.
     #[must_use]

@@ -9,6 +9,7 @@
 //! | `buffers` | the memory in which a block keeps its rows |
 //! | `leaf` | the places of up to 128 rows, in key order |
 //! | `block` | up to 2 MiB of rows, with their buffers, leaves and sums |
+//! | `shelves` | sums over runs of blocks |
 //! | `tree` | all rows in key order, as a list of blocks |
 //! | `undo` | the old rows that a snapshot still needs, **and how a freeze works** |
 //! | `scrub` | compares the rows with their sums |
@@ -25,6 +26,7 @@ mod leaf;
 mod removals;
 mod row;
 mod scrub;
+mod shelves;
 mod sides;
 mod sums;
 mod tree;
@@ -126,7 +128,11 @@ impl Table {
 
     /// Bytes of memory that the rows and the undo log hold.
     pub(super) fn held_bytes(&self) -> u64 {
-        (self.rows.held_bytes() + self.undo.as_ref().map_or(0, UndoLog::held_bytes)) as u64
+        self.rows.held_bytes() as u64 + self.undo_bytes()
+    }
+
+    pub(super) fn undo_bytes(&self) -> u64 {
+        self.undo.as_ref().map_or(0, UndoLog::held_bytes) as u64
     }
 
     pub(super) fn dead_bytes(&self) -> u64 {

@@ -3,8 +3,8 @@
 //! A search finds the block, then the leaf in it, by their lower bounds. There is one bound for about a hundred rows, so the
 //! bounds stay in the processor's caches. The leaf then finds the row by its tag.
 //!
-//! A GiB of rows is about a thousand blocks, each with its [`Sums`] and its earliest expiry. So counting, expiry, an ordered split
-//! and the deletion of a range walk blocks, and read the rows of a few of them.
+//! A GiB of rows is about a thousand blocks, each with its [`Sums`] and its earliest expiry. So an ordered split and the deletion
+//! of a range walk blocks, and read the rows of a few of them. Counts, offsets and expiry walk [`Shelves`] of blocks.
 //!
 //! Invariants:
 //! * `bounds` has the lower bound of each block, and that of the first block is the empty key;
@@ -17,6 +17,7 @@ use super::ends::earlier;
 use super::keys::SortedKeys;
 use super::leaf::{Leaf, Probe};
 use super::row::{PREFETCH_LINES, PackedRow, RowRef, StoredRow, prefetch_line};
+use super::shelves::Shelves;
 use super::sums::{Memory, Sums};
 use meridian_base::{invariant, key::Version};
 
@@ -41,6 +42,7 @@ pub(super) struct Tree {
     bounds: SortedKeys,
     /// Empty until the first row is stored.
     blocks: Vec<Block>,
+    shelves: Shelves,
     sums: Sums,
     memory: Memory,
 }
@@ -77,6 +79,7 @@ impl Tree {
             invariant!(at > 0 || block.lower().is_empty(), "the first block begins with the empty key");
             invariant!(block.sums.rows > 0 || self.blocks.len() == 1, "a block without rows is merged");
         }
+        self.shelves.audit(&self.blocks);
         invariant!(self.sums == sums, "the sums of the tree are those of its blocks");
         invariant!(self.memory == memory, "memory is counted");
         let keys = || self.range(ALL, false).map(StoredRow::key);
@@ -90,7 +93,9 @@ impl Tree {
         let block = &mut self.blocks[at];
         self.sums -= block.sums;
         self.memory -= block.memory();
+        let rows_before = block.sums.rows;
         let result = change(block);
+        self.shelves.update(at, rows_before, block);
         self.sums += block.sums;
         self.memory += block.memory();
         result
@@ -101,11 +106,13 @@ impl Tree {
         self.memory += block.memory();
         self.bounds.insert(at, block.lower().into());
         self.blocks.insert(at, block);
+        self.shelves.rebuild_from(at, &self.blocks);
     }
 
     fn remove_block(&mut self, at: usize) -> Block {
         let block = self.blocks.remove(at);
         self.bounds.remove(at);
+        self.shelves.rebuild_from(at, &self.blocks);
         self.sums -= block.sums;
         self.memory -= block.memory();
         block
@@ -276,6 +283,7 @@ impl Tree {
         self.memory += rest.memory;
         self.bounds.append(rest.bounds);
         self.blocks.extend(rest.blocks);
+        self.shelves.rebuild_from(first, &self.blocks);
         for at in [first + 1, first, first.saturating_sub(1), first.saturating_sub(1)] {
             self.mend(at);
         }
@@ -314,6 +322,8 @@ impl Tree {
         }
         self.sums -= right.sums;
         self.memory -= right.memory;
+        self.shelves.rebuild_from(first, &self.blocks);
+        right.shelves.rebuild_from(0, &right.blocks);
         right
     }
 
@@ -377,17 +387,15 @@ impl Tree {
     ) -> (Vec<Box<[u8]>>, u64) {
         let mut keys = Vec::new();
         let mut left = rows_max;
-        let mut next = 0;
-        for block in &mut self.blocks {
-            if (1..=now_ms).contains(&block.next_end_ms) && left > 0 {
+        let next = self.shelves.visit_due(now_ms, &mut self.blocks, |block| {
+            if left > 0 {
                 block.take_ended(now_ms, &mut left, |key| {
                     let is_free = !is_locked(key);
                     keys.extend(is_free.then(|| key.into()));
                     is_free
                 });
             }
-            next = earlier(next, block.next_end_ms);
-        }
+        });
         (keys, next)
     }
 
@@ -449,7 +457,8 @@ impl Tree {
             [only] => only.count(from, to),
             [first, inner @ .., last] => {
                 let ends = first.count(from, first.end()) + last.count(Gap::default(), to);
-                ends + inner.iter().map(|block| block.sums.rows).sum::<u64>()
+                let second = self.bounds.floor(keys.0) + 1;
+                ends + self.shelves.rows_in(second..second + inner.len(), &self.blocks)
             }
         }
     }
@@ -457,14 +466,14 @@ impl Tree {
     /// The key of the row that a scan of these keys reaches after `offset` others. Reads none of those.
     pub(super) fn key_at(&self, keys: Keys<'_>, offset: u64, reverse: bool) -> Option<&[u8]> {
         let (blocks, from, to) = self.covering(keys, Block::gap_before);
-        if reverse {
-            let last = blocks.last()?;
-            let (block, behind) = block_at(blocks.iter().rev(), offset.checked_add(last.count(to, last.end()))?)?;
-            return block.key_at((block.sums.rows - 1 - behind) as usize).filter(|key| *key >= keys.0);
-        }
-        let position = offset.checked_add(blocks.first()?.count(Gap::default(), from))?;
-        let (block, before) = block_at(blocks.iter(), position)?;
-        block.key_at(before as usize).filter(|key| keys.1.is_none_or(|end| *key < end))
+        let (near, gap) = if reverse { (blocks.len().checked_sub(1)?, to) } else { (0, from) };
+        let in_block = blocks.get(near)?.count(Gap::default(), gap);
+        let before = self.shelves.rows_in(0..self.bounds.floor(keys.0) + near, &self.blocks) + in_block;
+
+        let position =
+            if reverse { before.checked_sub(offset)?.checked_sub(1)? } else { before.checked_add(offset)? };
+        let key = self.shelves.key_at(position, &self.blocks)?;
+        (key >= keys.0 && keys.1.is_none_or(|end| key < end)).then_some(key)
     }
 
     /// The latest removal of a row with these keys, or near them: leaves are looked at as a whole.
@@ -490,17 +499,6 @@ impl Tree {
         }
         sample
     }
-}
-
-/// The block that has the row at this position, and the position in that block.
-fn block_at<'a>(blocks: impl Iterator<Item = &'a Block>, mut position: u64) -> Option<(&'a Block, u64)> {
-    for block in blocks {
-        if position < block.sums.rows {
-            return Some((block, position));
-        }
-        position -= block.sums.rows;
-    }
-    None
 }
 
 #[cfg(test)]

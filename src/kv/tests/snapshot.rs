@@ -361,3 +361,22 @@ proptest! {
         prop_assert_eq!(restore(&[whole.into()]).is_ok(), before == junk);
     }
 }
+
+#[test]
+fn an_undo_log_is_large_from_a_sixteenth_of_the_rows_until_the_snapshot_has_read_them() {
+    let mut log = Log::all();
+    let write = |log: &mut Log, rows: u8| {
+        for key in 0..rows {
+            let action = Action::Put { value: vec![key; 1_000].into() };
+            let put = Item { key: vec![key].into(), condition: Condition::Any, action, return_previous: false };
+            log.op(Op::Single(put)).unwrap();
+        }
+        log.store.has_large_undo_log()
+    };
+    write(&mut log, 240);
+
+    log.store.freeze_with_history();
+    assert_eq!([10, 10, 20].map(|rows| write(&mut log, rows)), [false, false, true]);
+    chunks(&mut log.store, 1 << 20);
+    assert!(!write(&mut log, 240));
+}

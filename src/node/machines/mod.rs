@@ -334,6 +334,10 @@ impl Machine for PartitionMachine {
         self.store.is_frozen() && !self.store.has_bad_rows()
     }
 
+    fn is_snapshot_urgent(&self) -> bool {
+        self.store.has_large_undo_log()
+    }
+
     fn thaw(&mut self) {
         self.store.thaw();
     }

@@ -190,6 +190,18 @@ pub(crate) fn start_planned(node: &Arc<Node>, map: &Map, health: &placement::Liv
     due
 }
 
+/// Removes the moves that must wait for a split. The planners propose them again.
+pub(crate) fn postpone_large_moves(
+    node: &Node,
+    map: &Map,
+    health: &placement::Liveness,
+    decisions: &mut Vec<placement::Decision>,
+) {
+    let state = node.soft_state.lock();
+    let now_ms = state.now_ms();
+    decisions.retain(|decision| !state.splits.must_split_before(&decision.step, map, health, &state.loads, now_ms));
+}
+
 async fn run_planned(node: &Node, split: &SplitProposal) {
     let id = split.partition;
     tracing::info!(partition = %id, why = %split.why, "splitting a partition");

@@ -1,6 +1,7 @@
 use super::*;
 use crate::{
     Command, CreateKeyspace, Reply, SplitPoints,
+    command::Step,
     load::PartitionLoad,
     planner::{
         MergePlanner, SplitPlanner,
@@ -8,10 +9,11 @@ use crate::{
     },
     state::State,
 };
-use meridian_base::key::{KeyKind, KeyspaceId, PartitionId, integer_key, integer_of_key};
+use meridian_base::key::{KeyKind, KeyspaceId, NodeId, PartitionId, integer_key, integer_of_key};
 use std::collections::BTreeSet;
 
 const MIB: u64 = 1 << 20;
+const GIB: u64 = 1 << 30;
 /// Ten million rows of 16 + 128 bytes.
 const TEN_MILLION_ROWS: u64 = 1_373 * MIB;
 const MERGE_AFTER_MS: u64 = 10_000;
@@ -34,6 +36,8 @@ struct World {
     splits: SplitPlanner,
     merges: MergePlanner,
     now_ms: u64,
+    /// The memory limits of the nodes from 1 on.
+    memory: Vec<u64>,
 }
 
 impl World {
@@ -43,7 +47,19 @@ impl World {
         arrive(&mut state);
         let loads = Loads(state.map().partitions().keys().map(|id| (*id, PartitionLoad::default())).collect());
         let (splits, merges) = (SplitPlanner::new(None), MergePlanner::new(None, MERGE_AFTER_MS));
-        Self { state, keyspace, nodes, loads, splits, merges, now_ms: 0 }
+        Self { state, keyspace, nodes, loads, splits, merges, now_ms: 0, memory: Vec::new() }
+    }
+
+    /// Three nodes that have all rows.
+    fn with_memory(limit: u64) -> Self {
+        let mut world = Self { memory: vec![limit; 3], ..Self::new(3, 3) };
+        world.state.apply(Command::RaiseFeatureLevel(LARGE_PARTITIONS)).unwrap();
+        world
+    }
+
+    fn liveness(&self) -> Liveness {
+        let memory_limits = (1..).map(NodeId).zip(self.memory.iter().copied()).collect();
+        Liveness { memory_limits, ..liveness(1..=self.nodes, &[]) }
     }
 
     fn ids(&self) -> Vec<PartitionId> {
@@ -58,7 +74,7 @@ impl World {
     /// Lets a second pass. Returns how many partitions were split in it.
     fn pass(&mut self) -> usize {
         self.now_ms += 1_000;
-        let alive = liveness(1..=self.nodes, &[]);
+        let alive = self.liveness();
         let proposals = self.splits.plan(self.state.map(), &alive, &self.loads, self.now_ms);
         for proposal in &proposals {
             let partition = self.state.map().partition(proposal.partition).expect("it is in the map").clone();
@@ -127,7 +143,7 @@ fn a_cluster_has_one_or_two_partitions_per_node_unless_all_nodes_have_all_rows()
         world.grow(TEN_MILLION_ROWS, growth);
         let sizes = world.sizes();
         assert!(expected.contains(&sizes.len()), "{nodes} nodes, {replicas} replicas: {sizes:?}");
-        assert!(sizes.iter().all(|bytes| *bytes < AUTO_BYTES_MAX), "{sizes:?}");
+        assert!(sizes.iter().all(|bytes| *bytes < LARGE_BYTES_MIN), "{sizes:?}");
     }
 }
 
@@ -195,7 +211,7 @@ fn a_new_leader_that_does_not_know_all_sizes_splits_nothing() {
 
 #[test]
 fn large_partitions_are_split_one_after_the_other() {
-    for (layout, size) in [(Layout::Ordered, AUTO_BYTES_MAX), (Layout::Hashed, HASHED_BYTES_MAX)] {
+    for (layout, size) in [(Layout::Ordered, LARGE_BYTES_MIN), (Layout::Hashed, HASHED_BYTES_MAX)] {
         let mut state = cluster(&["a"; 3]);
         let create = CreateKeyspace {
             name: "large".to_owned(),
@@ -236,6 +252,74 @@ fn the_reason_names_the_size_and_where_it_comes_from() {
     assert_eq!(
         why(1, 1 << 30).as_deref(),
         Some("it holds 1073741824 bytes, and is split from 1073741824 on"),
-        "one group uses one core"
+        "the size for small nodes"
     );
+}
+
+#[test]
+fn the_size_follows_the_memory_of_the_nodes() {
+    // A full node of 64 GiB has about 36 GiB of keys and values.
+    let cases = [
+        (51, 36, Growth::Even, 8),
+        (51, 36, Growth::InOrder, 14),
+        (6, 3, Growth::Even, 4),
+        (0, 3, Growth::Even, 4),
+        (800, 7, Growth::Even, 2),
+    ];
+    for (limit_gib, rows_gib, growth, expected) in cases {
+        let mut world = World::with_memory(limit_gib * GIB);
+        world.grow(rows_gib * GIB, growth);
+        assert_eq!(world.sizes().len(), expected, "{limit_gib} GiB: {:?}", world.sizes());
+
+        world.memory.clear();
+        assert_eq!(world.settle(), 0, "a new leader has heard of no node yet");
+    }
+
+    let mut older = World { memory: vec![51 * GIB; 3], ..World::new(3, 3) };
+    older.grow(3 * GIB, Growth::Even);
+    assert_eq!(older.sizes().len(), 4);
+}
+
+#[test]
+fn a_partition_is_split_before_it_moves_to_a_small_node() {
+    let mut world = World::with_memory(51 * GIB);
+    world.grow(36 * GIB, Growth::Even);
+    world.state.apply(Command::RegisterNode(process(4, "a"))).unwrap();
+    world.nodes = 4;
+    let waits = |world: &World, nodes: [u64; 3], later_ms: u64| {
+        let (map, partition) = (world.state.map(), world.ids()[0]);
+        let epoch = map.partition(partition).unwrap().epoch;
+        let step = Step::SetTarget { partition, epoch, nodes: nodes.map(NodeId).to_vec() };
+        world.splits.must_split_before(&step, map, &world.liveness(), &world.loads, world.now_ms + later_ms)
+    };
+
+    world.memory.push(51 * GIB);
+    assert!(!waits(&world, [1, 2, 4], 0));
+    world.memory[3] = 12 * GIB;
+    assert!(waits(&world, [1, 2, 4], 0) && !waits(&world, [3, 2, 1], 0));
+    world.splits.plan(world.state.map(), &world.liveness(), &world.loads, world.now_ms);
+    assert!(!waits(&world, [1, 2, 4], 600_000), "a split that fails keeps no repair waiting for ever");
+
+    assert_eq!(world.settle(), 24);
+    assert!(!waits(&world, [1, 2, 4], 0));
+}
+
+#[test]
+fn a_hashed_keyspace_is_split_early_until_each_large_node_has_eight_partitions() {
+    for (limit_gib, partitions, expected) in [(50, 7, HASHED_BYTES_MAX), (50, 8, 5 * GIB), (8, 8, HASHED_BYTES_MAX)] {
+        let mut world = World::with_memory(limit_gib * GIB);
+        let create = CreateKeyspace {
+            name: "hashed".to_owned(),
+            kind: KeyKind::Bytes,
+            layout: Layout::Hashed,
+            replicas: 3,
+            split_points: SplitPoints::Even(partitions),
+            avoid: BTreeSet::new(),
+        };
+        world.state.apply(Command::CreateKeyspace(create)).unwrap();
+
+        let map = world.state.map();
+        let first = map.partitions_of(map.keyspace_by_name("hashed").unwrap().id).next().unwrap();
+        assert_eq!(ClusterSize::new(map, &world.liveness(), &world.loads, 3).limit(first).0, expected);
+    }
 }

@@ -17,9 +17,10 @@
 //! * a partition is split only while no other change of it is under way, and not twice within [`AGAIN_MS`];
 //! * no partition is split for its work unless a node is [pressed](crate::pressure).
 
-use super::split_size::{ClusterSize, HASHED_BYTES_MAX, SizeLimit};
+use super::split_size::{ClusterSize, HASHED_BYTES_MAX, SizeLimit, large_bytes_for};
 use super::split_work::{PartitionWork, filling_cores, too_busy};
 use crate::{
+    command::Step,
     liveness::Liveness,
     load::{Loads, PartitionLoad},
     map::Map,
@@ -31,6 +32,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The balancer waits at most this long for the split of a partition.
 const DUE_MS_MAX: u64 = 30_000;
+/// A move to a node for which the partition is far too large waits at most this long for its split.
+const OVERSIZED_MS_MAX: u64 = 600_000;
 /// A partition is split for its work only after it has been too busy for this long.
 pub const BUSY_MS: u64 = 5_000;
 /// A partition is not split again for this long, so that its leader first reports its new size and load.
@@ -52,8 +55,10 @@ pub const SAMPLES_MIN: usize = 48;
 pub const SIDE_MIN: f64 = 0.2;
 /// A transaction over two partitions costs about this many times as much as within one.
 pub const DIVIDED_COST: usize = 4;
-/// A split for work divides at most this part of the transactions, or else at most the second part of all requests.
-const DIVIDED_MAX: (f64, f64) = (0.25, 0.05);
+/// A split for work divides at most this part of the transactions.
+const DIVIDED_TRANSACTIONS_MAX: f64 = 0.25;
+/// It may divide more of them if they are at most this part of all requests.
+const DIVIDED_REQUESTS_MAX: f64 = 0.05;
 
 /// What a split should divide into equal halves.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -122,7 +127,7 @@ impl SplitPlanner {
         let mut busy = filling_cores(&works, &liveness.pressures.pressed);
         busy.extend(too_busy(works, &liveness.pressures.relievable(), nodes));
 
-        let cluster = ClusterSize::new(map, loads, nodes);
+        let cluster = ClusterSize::new(map, liveness, loads, nodes);
         let mut proposals: Vec<(f64, SplitProposal)> = Vec::new();
         for (partition, load) in all {
             if map.is_for_etcd(partition.keyspace) {
@@ -182,6 +187,21 @@ impl SplitPlanner {
     pub fn due(&self, now_ms: u64) -> BTreeSet<PartitionId> {
         let recent = self.due_since_ms.iter().filter(|(_, since_ms)| now_ms.saturating_sub(**since_ms) < DUE_MS_MAX);
         recent.map(|(id, _)| *id).filter(|id| !self.indivisible.contains(id)).collect()
+    }
+
+    /// Whether a step would copy a partition to a node that allows less than half of its size. It should wait for the split then.
+    #[must_use]
+    pub fn must_split_before(&self, step: &Step, map: &Map, liveness: &Liveness, loads: &Loads, now_ms: u64) -> bool {
+        let Step::SetTarget { partition: id, nodes, .. } = step else { return false };
+        let Some(partition) = map.partition(*id).filter(|partition| partition.is_stable()) else { return false };
+
+        let added = nodes.iter().filter(|node| partition.replica_on(**node).is_none());
+        let smallest = added.filter_map(|node| liveness.memory_limits.get(node)).min();
+        let is_oversized = smallest.is_some_and(|limit| loads.of(*id).bytes >= 2 * large_bytes_for(*limit));
+
+        let will_split = self.split_bytes.is_none() && !map.is_for_etcd(partition.keyspace);
+        let waited_ms = self.due_since_ms.get(id).map_or(0, |since_ms| now_ms.saturating_sub(*since_ms));
+        is_oversized && will_split && !self.indivisible.contains(id) && waited_ms < OVERSIZED_MS_MAX
     }
 
     /// Notes that a partition was split. Neither half is split again before it had time to report its load.
@@ -247,7 +267,8 @@ pub fn split_point_by_work(span: &Span, samples: &[Bytes], transactions: &[[Byte
 
     if !useful.is_empty() {
         let divided = |at: &Bytes| transactions.iter().filter(|[lowest, highest]| lowest < at && at <= highest).count();
-        let divided_max = (transactions.len() as f64 * DIVIDED_MAX.0).max(samples.len() as f64 * DIVIDED_MAX.1);
+        let divided_max =
+            (transactions.len() as f64 * DIVIDED_TRANSACTIONS_MAX).max(samples.len() as f64 * DIVIDED_REQUESTS_MAX);
         let cheap = useful.into_iter().filter(|(_, at)| divided(at) as f64 <= divided_max);
         let best = cheap.max_by(|(a, _), (b, _)| a.total_cmp(b));
         return best.map(|(_, at)| at.clone()).ok_or(NoSplitPoint::Transactions);

@@ -82,6 +82,11 @@ pub trait Machine: Send + Sync + Sized + 'static {
         true
     }
 
+    /// Whether the running snapshot should go on without pauses, because it holds much memory until it ends.
+    fn is_snapshot_urgent(&self) -> bool {
+        false
+    }
+
     /// Ends the snapshot, whether it is complete or not.
     fn thaw(&mut self);
 
@@ -184,7 +189,8 @@ pub(crate) struct EntryToApply {
 
 /// The next step of a snapshot.
 pub(crate) enum SnapshotStep {
-    Chunk(Bytes),
+    /// With [`Machine::is_snapshot_urgent`].
+    Chunk { bytes: Bytes, is_urgent: bool },
     /// The snapshot is complete.
     End,
     /// The machine was replaced or has aborted the snapshot.
@@ -365,7 +371,9 @@ impl<M: Machine> AnyMachine for MachineCell<M> {
         if state.generation != generation || !state.machine.is_frozen() {
             return SnapshotStep::Aborted;
         }
-        state.machine.freeze_next(bytes_max).map_or(SnapshotStep::End, SnapshotStep::Chunk)
+
+        let is_urgent = state.machine.is_snapshot_urgent();
+        state.machine.freeze_next(bytes_max).map_or(SnapshotStep::End, |bytes| SnapshotStep::Chunk { bytes, is_urgent })
     }
 
     fn thaw(&self, generation: u64) {

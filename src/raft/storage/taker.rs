@@ -35,9 +35,9 @@ impl Frozen {
     fn write_all(self: Arc<Self>, mut writer: Box<dyn SnapshotWriter>) -> io::Result<Option<Box<dyn SnapshotWriter>>> {
         while Arc::strong_count(&self) > 1 {
             match self.next() {
-                SnapshotStep::Chunk(chunk) => {
-                    writer.set_hurried(self.snapshots.is_hurried.load(Ordering::Acquire));
-                    with_length(chunk).into_iter().try_for_each(|piece| writer.write(piece))?;
+                SnapshotStep::Chunk { bytes, is_urgent } => {
+                    writer.set_hurried(is_urgent || self.snapshots.is_hurried.load(Ordering::Acquire));
+                    with_length(bytes).into_iter().try_for_each(|piece| writer.write(piece))?;
                 }
                 SnapshotStep::End => return Ok(Some(writer)),
                 SnapshotStep::Aborted => break,
@@ -50,7 +50,7 @@ impl Frozen {
     async fn write_in_turns(&self, mut writer: Box<dyn SnapshotWriter>) -> io::Result<Option<Box<dyn SnapshotWriter>>> {
         loop {
             match self.next() {
-                SnapshotStep::Chunk(chunk) => writer = self.snapshots.write(writer, with_length(chunk)).await?,
+                SnapshotStep::Chunk { bytes, .. } => writer = self.snapshots.write(writer, with_length(bytes)).await?,
                 SnapshotStep::End => return Ok(Some(writer)),
                 SnapshotStep::Aborted => return Ok(None),
             }

@@ -33,7 +33,7 @@ async fn the_log_stays_short_under_constant_overwrites() {
 async fn a_snapshot_that_its_machine_aborts_is_taken_later() {
     let cell = MachineCell::new(Pairs::default(), LogPosition::default());
     let generation = cell.freeze().unwrap();
-    assert!(matches!(cell.freeze_next(generation, 1), SnapshotStep::Chunk(_)));
+    assert!(matches!(cell.freeze_next(generation, 1), SnapshotStep::Chunk { .. }));
     let at = LogPosition { index: 1, term: 1 };
     cell.apply(vec![EntryToApply { at, command: Some("thaw=now".into()), responder: None }]);
     assert!(
