@@ -15,6 +15,8 @@ const (
 	streamIdleMax = 5 * time.Second
 	// A stream with this many pages was worth the rows that are lost at its end.
 	streamPagesMin = 100
+	// Above this many single pages between streams, handovers have not helped: the other nodes may be unreachable.
+	handoverSinglesMax = 4
 )
 
 // readAhead returns the pages of one scan. It asks for the first page singly. The others come from Kv.ScanStream, where
@@ -22,6 +24,8 @@ const (
 //
 // A stream has no retries and reports no errors. If it fails, the scan continues at its token with single pages, which have
 // both. Their number doubles with each short stream, so a slow reader wastes little.
+//
+// A node hands a stream over, by ending it, where the rows are on other nodes. The scan then continues at one of them.
 type readAhead struct {
 	scanner *scanner
 	stream  *pageStream
@@ -51,15 +55,17 @@ func (a *readAhead) nextStreamed(c *call, limit time.Duration) bool {
 	if a.stream == nil {
 		l := cmp.Or(a.scanner.nextRoute().link, c.client.nodes.current.Load())
 		a.stream = newPageStream(c, l)
+		a.scanner.scan.HandsOver = a.singlesNeeded <= handoverSinglesMax
 	}
 	c.observed.attempt(a.stream.link)
 	if a.stream.next(&a.scanner.scan, &a.scanner.page, limit) == nil {
 		a.scanner.acceptPage()
+		a.stream.noteSources(a.scanner.page.reads)
 		return true
 	}
 	a.singles = 0
 	a.singlesNeeded *= 2
-	if a.stream.pages >= streamPagesMin {
+	if a.stream.pages >= streamPagesMin || a.stream.hasChangedSource {
 		a.singlesNeeded = 1
 	}
 	a.close()
@@ -84,6 +90,16 @@ type pageStream struct {
 	// Nil until the first page is asked for.
 	replies grpc.ClientStream
 	pages   int
+	// The node that has read the first rows, and whether another one has read the latest.
+	firstSource      uint64
+	hasChangedSource bool
+}
+
+func (s *pageStream) noteSources(reads []*pb.ReadInfo) {
+	for _, read := range reads {
+		s.firstSource = cmp.Or(s.firstSource, read.Node)
+		s.hasChangedSource = read.Node != s.firstSource
+	}
 }
 
 func newPageStream(c *call, l *link) *pageStream {

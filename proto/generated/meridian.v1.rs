@@ -977,6 +977,11 @@ pub struct ScanRequest {
     /// It excludes `offset`, `with_checks`, `since` and integer keys. Needs feature level 6, as `offset` does.
     #[prost(bytes = "bytes", tag = "17")]
     pub delimiter: ::prost::bytes::Bytes,
+    /// For `ScanStream` in an ordered keyspace: end the stream after a page that a partition without a replica on this node has
+    /// filled. That page has a `next_page_token`, with which the client continues at a node that has the rows. Nodes before
+    /// release 0.7 ignore it.
+    #[prost(bool, tag = "18")]
+    pub hands_over: bool,
 }
 /// The rows of a page, as one message that is sent as bytes.
 #[derive(Clone, PartialEq, ::prost::Message)]

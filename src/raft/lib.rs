@@ -55,7 +55,10 @@ pub use group::{
     members::{Goal, LAG_MAX, MembersError},
     repair::AnyGroup,
 };
-pub use reads::leadership_check::{LeadershipCheck, ReadIndexError};
+pub use reads::{
+    leadership_check::{LeadershipCheck, ReadIndexError},
+    noted::NotedIndex,
+};
 pub use replica::{
     compactor::Compactions,
     hub::{Gate, RaftHub},

@@ -30,6 +30,7 @@ pub mod writes;
 
 pub use read_point::SharedCheck;
 pub use reads::at_once::is_short_read;
+pub use reads::joint_check::JointCheck;
 
 use meridian_base::error::{Error, Reason};
 

@@ -50,6 +50,9 @@ enum Staleness {
 }
 
 impl Freshness {
+    pub(crate) const OF_CONFIRMED_LEADER: Self =
+        Self { level: v1::Consistency::Linearizable, role: v1::Role::Leader, staleness: Staleness::None, at: None };
+
     pub(crate) fn staleness_to_pb(self) -> v1::Staleness {
         use v1::staleness::Known;
         let known = match self.staleness {
@@ -94,6 +97,7 @@ impl Freshness {
 }
 
 /// A leadership check of one replica. It holds for the linearizable reads that arrived before it began.
+#[derive(Clone)]
 pub struct SharedCheck {
     pub(crate) partition: Arc<Partition>,
     pub(crate) began: Instant,

@@ -40,6 +40,7 @@ use super::{
     },
     pages::Pages,
     read_stats::ReadStats,
+    reads::handover,
     request_counts::RequestCounts,
 };
 use bytes::Bytes;
@@ -323,11 +324,15 @@ impl Responder {
     /// the answer to a request for one page.
     pub fn scan_pages(
         &self,
-        scan: v1::ScanRequest,
+        mut scan: v1::ScanRequest,
         page_deadline: Duration,
     ) -> impl Stream<Item = Result<v1::ScanReply, Error>> + Send + use<> {
+        scan.hands_over = scan.hands_over && handover::may_help(self.node(), &scan.keyspace);
+        let handing_over = scan.hands_over.then(|| Arc::clone(self.node()));
+
         let pages = Box::pin(self.0.router.scan_pages(scan, page_deadline));
-        stream::unfold((pages, Span::current()), |(mut pages, client)| async move {
+        stream::unfold(Some((pages, Span::current(), handing_over)), |open| async move {
+            let (mut pages, client, handing_over) = open?;
             let (received, began) = (Received { method: "Scan", rules: AnswerRules::of(None, false) }, Instant::now());
             let span = client.run(async { Span::of_request(received.method) }).await;
             let page = span.run(pages.next()).await?.map(Answer::Scan);
@@ -336,7 +341,10 @@ impl Responder {
                 Ok(_) => Err(Error::new(Reason::Internal, "a page is not answered with a page")),
                 Err(error) => Err(error),
             };
-            Some((page, (pages, client)))
+
+            let ends =
+                handing_over.as_ref().zip(page.as_ref().ok()).is_some_and(|(node, page)| handover::is_due(node, page));
+            Some((page, (!ends).then_some((pages, client, handing_over))))
         })
     }
 }

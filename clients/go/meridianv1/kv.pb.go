@@ -2245,7 +2245,11 @@ type ScanRequest struct {
 	// counts groups. Empty: no groups.
 	//
 	// It excludes `offset`, `with_checks`, `since` and integer keys. Needs feature level 6, as `offset` does.
-	Delimiter     []byte `protobuf:"bytes,17,opt,name=delimiter,proto3" json:"delimiter,omitempty"`
+	Delimiter []byte `protobuf:"bytes,17,opt,name=delimiter,proto3" json:"delimiter,omitempty"`
+	// For `ScanStream` in an ordered keyspace: end the stream after a page that a partition without a replica on this node has
+	// filled. That page has a `next_page_token`, with which the client continues at a node that has the rows. Nodes before
+	// release 0.7 ignore it.
+	HandsOver     bool `protobuf:"varint,18,opt,name=hands_over,json=handsOver,proto3" json:"hands_over,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2397,6 +2401,13 @@ func (x *ScanRequest) GetDelimiter() []byte {
 		return x.Delimiter
 	}
 	return nil
+}
+
+func (x *ScanRequest) GetHandsOver() bool {
+	if x != nil {
+		return x.HandsOver
+	}
+	return false
 }
 
 // The rows of a page, as one message that is sent as bytes.
@@ -4579,7 +4590,7 @@ const file_meridian_v1_kv_proto_rawDesc = "" +
 	"\x10DeleteRangeReply\x12\x18\n" +
 	"\adeleted\x18\x01 \x01(\x04R\adeleted\x12,\n" +
 	"\x05infos\x18\x02 \x03(\v2\x16.meridian.v1.WriteInfoR\x05infos\x12.\n" +
-	"\acovered\x18\x03 \x01(\v2\x14.meridian.v1.CoveredR\acovered\"\x85\x05\n" +
+	"\acovered\x18\x03 \x01(\v2\x14.meridian.v1.CoveredR\acovered\"\xa4\x05\n" +
 	"\vScanRequest\x12\x1a\n" +
 	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\x12+\n" +
 	"\x05range\x18\x02 \x01(\v2\x15.meridian.v1.KeyRangeR\x05range\x12\x16\n" +
@@ -4601,7 +4612,9 @@ const file_meridian_v1_kv_proto_rawDesc = "" +
 	"\achanges\x18\r \x01(\v2\x19.meridian.v1.ChangesQueryR\achanges\x12\x19\n" +
 	"\x05since\x18\x0f \x01(\x06H\x01R\x05since\x88\x01\x01\x12\x16\n" +
 	"\x06offset\x18\x10 \x01(\x04R\x06offset\x12\x1c\n" +
-	"\tdelimiter\x18\x11 \x01(\fR\tdelimiterB\b\n" +
+	"\tdelimiter\x18\x11 \x01(\fR\tdelimiter\x12\x1d\n" +
+	"\n" +
+	"hands_over\x18\x12 \x01(\bR\thandsOverB\b\n" +
 	"\x06_limitB\b\n" +
 	"\x06_since\"2\n" +
 	"\n" +

@@ -348,6 +348,14 @@ impl<M: Machine> Group<M> {
         Ok(LogPosition { index: at.index, term: at.leader_id.term })
     }
 
+    /// Notes a read index, for a caller that confirms those of many groups together and can wait for `time`. `None`: use
+    /// [`Self::read_index`].
+    #[must_use]
+    pub fn note_read_index(&self, time: Duration) -> Option<crate::NotedIndex> {
+        let running = &self.0.running;
+        (!running.is_stopping() && !running.failover.is_holding()).then(|| running.reads.note(time))?
+    }
+
     /// To be called for each read that does not ask for a read index. A follower then gets new entries without delay.
     pub fn announce_reader(&self) {
         self.0.running.reads.announce_reader();

@@ -24,7 +24,7 @@
 //! * a voter says yes only while its latest durable vote is for the leader that asks.
 
 use crate::{
-    network::{client::Network, messages::Address, quorum_contact::LEASE_TENTHS},
+    network::{client::Network, quorum_contact::LEASE_TENTHS},
     reads::shared_checks::SharedChecks,
     storage::{log::Log, machine::AnyMachine, state_machine::Raft},
     types::{LogId, Types, Vote},
@@ -103,27 +103,7 @@ pub(crate) struct Leader {
 }
 
 impl Leader {
-    /// The index that was committed when the call began. `None` if not all voters that were asked said yes in time.
-    pub(crate) async fn ask_voters(&self) -> Option<LogId> {
-        let (vote, asked) = self.voters_to_ask()?;
-        let at = LogId::new(vote.leader_id, self.seen_index());
-        if self.log.vote() != Some(vote) {
-            return None;
-        }
-        let ask = |voter: Replica| {
-            let address = Address { group: self.network.group, from: self.me.id, to: voter.id };
-            (voter.id, self.checks.ask(voter.node, (address, vote)))
-        };
-        for (voter, answer) in asked.into_iter().map(ask).collect::<Vec<_>>() {
-            if answer.await != Ok(true) {
-                self.network.fast_quorum.note_failure(voter);
-                return None;
-            }
-        }
-        Some(at)
-    }
-
-    /// The same without a message, if a follower with this vote and this leader are a quorum.
+    /// As [`Self::ask_voters`] without a message, if a follower with this vote and this leader are a quorum.
     pub(crate) fn count_follower(&self, follower: ReplicaId, follows: Vote) -> Option<LogId> {
         let metrics = self.network.fast_quorum.metrics()?;
         let vote = established_vote(&metrics)?;
@@ -147,12 +127,12 @@ impl Leader {
     ///
     /// The effect of an entry is seen here, where it is applied before a write is acknowledged, or on a follower, which
     /// applies it only after this leader has told it that the entry is committed.
-    fn seen_index(&self) -> u64 {
+    pub(super) fn seen_index(&self) -> u64 {
         self.cell.visible_index().max(self.network.announced_commit.load(Ordering::Acquire))
     }
 
     /// The voters to ask, and the vote that elected this leader. `None` until it has applied an entry of its own.
-    fn voters_to_ask(&self) -> Option<(Vote, Vec<Replica>)> {
+    pub(super) fn voters_to_ask(&self) -> Option<(Vote, Vec<Replica>)> {
         let metrics = self.network.fast_quorum.metrics()?;
         let vote = established_vote(&metrics)?;
         Some((vote, self.network.fast_quorum.voters(&metrics)?))

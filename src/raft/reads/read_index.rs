@@ -22,6 +22,7 @@ use crate::{
     network::messages::{self, Address, ReadIndexRequest, Status},
     reads::{
         leadership_check::{Leader, LeadershipCheck, ReadIndexError, ReadIndexResult},
+        noted::NotedIndex,
         overlap::Overlap,
     },
     types::{Leadership, codec::DecodeError, watch},
@@ -175,11 +176,18 @@ impl ReadIndexes {
 
     /// A read index if this replica leads, is awake, and can trust its lease.
     pub(crate) fn by_lease(&self) -> Option<u64> {
+        self.is_awake_leader().then(|| self.leader.trust_lease())?.map(|at| at.index)
+    }
+
+    /// Begins a check by a quorum if this replica leads, is awake, and the answer will come well within `time`.
+    pub(crate) fn note(&self, time: Duration) -> Option<NotedIndex> {
+        let has_time = time > 2 * self.leader.checks.answer_time_max();
+        (has_time && self.is_awake_leader() && !planted(Bug::ReadIndexUnconfirmed)).then(|| self.leader.note_index())?
+    }
+
+    fn is_awake_leader(&self) -> bool {
         let is_leader = self.leadership.borrow().leader == Some(self.leader.me);
-        if !is_leader || self.leader.network.vote_times.is_core_blocked() || self.sleeper.touch() {
-            return None;
-        }
-        self.leader.trust_lease().map(|at| at.index)
+        is_leader && !self.leader.network.vote_times.is_core_blocked() && !self.sleeper.touch()
     }
 
     /// A read index from this replica. Fails unless it leads.

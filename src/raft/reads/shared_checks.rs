@@ -42,7 +42,7 @@ const COLLECTED_QUESTIONS: usize = 32;
 /// The replica that is asked, and the vote that it should still have.
 pub(crate) type Question = (Address, Vote);
 
-type Waiter = (Question, oneshot::Sender<bool>);
+type Waiter = (Vec<Question>, oneshot::Sender<Vec<bool>>);
 
 /// The questions of all leaders on one node.
 pub(crate) struct SharedChecks {
@@ -50,7 +50,14 @@ pub(crate) struct SharedChecks {
     longest_round_trip: AtomicU64,
     endpoint: Arc<Endpoint>,
     /// A node has an entry while a task asks it.
-    waiting: Mutex<BTreeMap<NodeId, Vec<Waiter>>>,
+    waiting: Mutex<BTreeMap<NodeId, NextCheckMessage>>,
+}
+
+#[derive(Default)]
+struct NextCheckMessage {
+    waiters: Vec<Waiter>,
+    /// Of all waiters together.
+    questions: usize,
 }
 
 impl SharedChecks {
@@ -63,17 +70,18 @@ impl SharedChecks {
         2 * (VOTER_DEADLINE + 2 * Duration::from_micros(self.longest_round_trip.load(Ordering::Relaxed)))
     }
 
-    /// Asks with the next message to `node`. The receiver fails if too many questions wait.
-    pub(crate) fn ask(self: &Arc<Self>, node: NodeId, question: Question) -> oneshot::Receiver<bool> {
+    /// Asks with the next message to `node`. The receiver gets one answer for each question, or fails if too many questions wait.
+    pub(crate) fn ask(self: &Arc<Self>, node: NodeId, questions: Vec<Question>) -> oneshot::Receiver<Vec<bool>> {
         let (answer, answered) = oneshot::channel();
         let mut is_first = false;
         let mut waiting = self.waiting.lock();
-        let waiters = waiting.entry(node).or_insert_with(|| {
+        let next = waiting.entry(node).or_insert_with(|| {
             is_first = true;
-            Vec::new()
+            NextCheckMessage::default()
         });
-        if waiters.len() < WAITING_MAX {
-            waiters.push((question, answer));
+        if next.questions + questions.len() <= WAITING_MAX {
+            next.questions += questions.len();
+            next.waiters.push((questions, answer));
         }
         drop(waiting);
         if is_first {
@@ -86,7 +94,8 @@ impl SharedChecks {
         let link = self.endpoint.link(node);
         let mut overlap = Overlap::default();
         loop {
-            env::collect(|| self.waiting.lock().get(&node).is_some_and(|all| all.len() >= COLLECTED_QUESTIONS)).await;
+            env::collect(|| self.waiting.lock().get(&node).is_some_and(|next| next.questions >= COLLECTED_QUESTIONS))
+                .await;
             let Some(waiters) = self.take(node) else { return };
             let round_trip = link.round_trip();
             overlap.run(round_trip, Arc::clone(&self).answer(node, round_trip, waiters)).await;
@@ -95,24 +104,29 @@ impl SharedChecks {
 
     /// Answers these questions with one message.
     async fn answer(self: Arc<Self>, node: NodeId, round_trip: Duration, mut waiters: Vec<Waiter>) {
-        let mut questions: Vec<Question> = waiters.iter().map(|(question, _)| *question).collect();
+        let mut questions: Vec<Question> = waiters.iter().flat_map(|(asked, _)| asked).copied().collect();
         questions.sort_unstable_by_key(order);
         questions.dedup();
         let answers = self.send(node, round_trip, &questions).await;
         if planted(Bug::ReadJoinsRoundUnderWay) {
-            waiters.extend(self.waiting.lock().get_mut(&node).map(std::mem::take).unwrap_or_default());
+            waiters.extend(self.waiting.lock().get_mut(&node).map(std::mem::take).unwrap_or_default().waiters);
         }
-        for (question, answer) in waiters {
-            let place = questions.binary_search_by_key(&order(&question), order);
-            // The read may have given up.
-            let _ = answer.send(place.is_ok_and(|place| answers.get(place) == Some(&true)));
+
+        let is_yes = |question: &Question| {
+            let place = questions.binary_search_by_key(&order(question), order);
+            place.is_ok_and(|place| answers.get(place) == Some(&true))
+        };
+        for (asked, answer) in waiters {
+            // The reads may have given up.
+            let _ = answer.send(asked.iter().map(is_yes).collect());
         }
     }
 
     /// The questions for the message that is sent now. Without any, the task must end.
     fn take(&self, node: NodeId) -> Option<Vec<Waiter>> {
         let mut waiting = self.waiting.lock();
-        let waiters = waiting.get_mut(&node).map(std::mem::take).filter(|waiters| !waiters.is_empty());
+        let waiters =
+            waiting.get_mut(&node).map(|next| std::mem::take(next).waiters).filter(|waiters| !waiters.is_empty());
         if waiters.is_none() {
             waiting.remove(&node);
         }
@@ -184,17 +198,18 @@ mod tests {
         });
         let (checks, asked) = (SharedChecks::new(leader), Arc::new(Asked::default()));
         voter.register(Kind::LeadershipChecks, asked.clone());
-        let ask = |group| {
-            let address = Address { group: PartitionId(group), from: ReplicaId(1), to: ReplicaId(2) };
-            checks.ask(VOTER, (address, Vote::new_committed(1, 1)))
+        let question = |group: &u64| {
+            let address = Address { group: PartitionId(*group), from: ReplicaId(1), to: ReplicaId(2) };
+            (address, Vote::new_committed(1, 1))
         };
-        let first = [8, 7, 8].map(ask);
+        let ask = |groups: &[u64]| checks.ask(VOTER, groups.iter().map(question).collect());
+        let first = [ask(&[8, 7]), ask(&[8])];
         let (groups, reply) = asked.next().await;
         assert_eq!(groups, [7, 8]);
-        let later = ask(8);
+        let later = ask(&[8]);
         reply.send(vec![Status::NotLeader as u8, Status::Ok as u8].into());
-        assert_eq!(join_all(first).await, [Ok(true), Ok(false), Ok(true)]);
+        assert_eq!(join_all(first).await, [Ok(vec![true, false]), Ok(vec![true])]);
         assert_eq!(asked.next().await.0, [8]);
-        assert_eq!(later.await, Ok(false), "its own message got no answer");
+        assert_eq!(later.await, Ok(vec![false]), "its own message got no answer");
     }
 }

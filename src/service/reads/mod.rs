@@ -4,6 +4,8 @@
 //! ([`meridian_node::ResponseBudget`]).
 
 pub(crate) mod at_once;
+pub(crate) mod handover;
+pub(crate) mod joint_check;
 pub(crate) mod locks;
 pub(crate) mod polls;
 mod queues;

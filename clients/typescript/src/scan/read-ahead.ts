@@ -10,6 +10,8 @@ import type { ScanPage, Scanner } from './scanner.js';
 const STREAM_IDLE_MS = 5000;
 /** A stream with this many pages was worth the rows that are lost at its end. */
 const STREAM_PAGES_MIN = 100;
+/** Above this many single pages between streams, handovers have not helped: the other nodes may be unreachable. */
+const HANDOVER_SINGLES_MAX = 4;
 
 /**
  * The pages of one scan. It asks for the first page singly. The others come from `Kv.ScanStream`, where the node reads
@@ -17,11 +19,16 @@ const STREAM_PAGES_MIN = 100;
  *
  * A stream has no retries and reports no errors. If it fails, the scan continues at its token with single pages, which have
  * both. Their number doubles with each short stream, so a slow reader wastes little.
+ *
+ * A node hands a stream over, by ending it, where the rows are on other nodes. The scan then continues at one of them.
  */
 export class ReadAhead {
   #stream: ReplyStream<ScanRequest, ScanReply> | undefined;
   #idleTimer: NodeJS.Timeout | undefined;
   #streamedPages = 0;
+  /** The nodes that have read the first and the latest rows of the stream. */
+  #firstSource: bigint | undefined;
+  #lastSource: bigint | undefined;
   /** The single pages since the last stream, and how many must precede the next one. */
   #singles = 0;
   #singlesNeeded = 1;
@@ -57,6 +64,7 @@ export class ReadAhead {
     clearTimeout(this.#idleTimer);
     const link = this.#stream?.link ?? this.scanner.route()?.link ?? this.scanner.reading.calls.home.link;
     if (!link) return undefined;
+    this.scanner.request.handsOver = this.#singlesNeeded <= HANDOVER_SINGLES_MAX;
     this.#stream ??= new ReplyStream(link, SCAN_STREAM, this.scanner.request, signal, trace);
     if (trace) {
       trace.attempts++;
@@ -65,6 +73,8 @@ export class ReadAhead {
     const page = await within(this.#stream.next(), limitMs, signal, link.signal);
     if (!page || page instanceof Failure) return undefined;
     this.#streamedPages++;
+    this.#firstSource ??= page.reads[0]?.node;
+    this.#lastSource = page.reads.at(-1)?.node ?? this.#lastSource;
     this.#idleTimer = setTimeout(() => this.#fallBack(), STREAM_IDLE_MS).unref();
     return page;
   }
@@ -72,7 +82,10 @@ export class ReadAhead {
   #fallBack(): void {
     this.close();
     this.#singles = 0;
-    this.#singlesNeeded = this.#streamedPages >= STREAM_PAGES_MIN ? 1 : 2 * this.#singlesNeeded;
+    const wasUseful = this.#streamedPages >= STREAM_PAGES_MIN || this.#firstSource !== this.#lastSource;
+    this.#singlesNeeded = wasUseful ? 1 : 2 * this.#singlesNeeded;
+    this.#firstSource = undefined;
+    this.#lastSource = undefined;
     this.#streamedPages = 0;
   }
 }

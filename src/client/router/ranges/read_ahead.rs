@@ -385,7 +385,8 @@ fn after(part: &Span, rest: &Span) -> Span {
 /// Whether a scan may read more than its caller has asked for so far, in pages that are independent of each other.
 pub(super) fn may_read_ahead(scan: &v1::ScanRequest, layout: &Layout) -> bool {
     let skips = scan.on_partition_failure() == v1::OnPartitionFailure::Skip;
-    *layout == Layout::Ordered && scan.limit.is_none() && !scan.with_checks && !skips && scan.delimiter.is_empty()
+    let may_end_early = scan.limit.is_some() || scan.hands_over;
+    *layout == Layout::Ordered && !may_end_early && !scan.with_checks && !skips && scan.delimiter.is_empty()
 }
 
 /// Whether one partition has filled a page.

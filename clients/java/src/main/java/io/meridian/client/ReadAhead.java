@@ -16,10 +16,14 @@ import java.util.concurrent.CompletableFuture;
  *
  * <p>A stream has no retries and reports no errors. If it fails, the scan continues at its token with single pages, which
  * have both. Their number doubles with each short stream, so a slow reader wastes little.
+ *
+ * <p>A node hands a stream over, by ending it, where the rows are on other nodes. The scan then continues at one of them.
  */
 final class ReadAhead implements Iterator<Row<ByteString>>, AutoCloseable {
     /** A stream with this many pages was worth the rows that are lost at its end. */
     private static final int STREAM_PAGES_MIN = 100;
+    /** Above this many single pages between streams, handovers have not helped: the other nodes may be unreachable. */
+    private static final int HANDOVER_SINGLES_MAX = 4;
 
     private final Rows<?> rows;
     private final Scanner scanner;
@@ -28,6 +32,10 @@ final class ReadAhead implements Iterator<Row<ByteString>>, AutoCloseable {
     private volatile PageStream stream;
 
     private long streamedPages;
+    /** The node that has read the first rows of the stream, or 0. */
+    private long firstSource;
+    /** Whether another node has read its latest rows. */
+    private boolean hasChangedSource;
     /** The single pages since the last stream. */
     private long singles;
     /** The single pages that must precede the next stream. */
@@ -70,6 +78,7 @@ final class ReadAhead implements Iterator<Row<ByteString>>, AutoCloseable {
         if (rows.calls().isCancelled(plan)) {
             fallBack();
         } else if (stream == null && singles >= singlesNeeded) {
+            scanner.scan.setHandsOver(singlesNeeded <= HANDOVER_SINGLES_MAX);
             stream = scanner.stream();
         }
         if (stream == null) {
@@ -87,6 +96,11 @@ final class ReadAhead implements Iterator<Row<ByteString>>, AutoCloseable {
     }
 
     private ScanPage accept(ScanReply page) {
+        for (var read : page.getReadsList()) {
+            firstSource = firstSource == 0 ? read.getNode() : firstSource;
+            hasChangedSource = read.getNode() != firstSource;
+        }
+
         try {
             return scanner.accept(page, null);
         } catch (RuntimeException ofListener) {
@@ -111,7 +125,9 @@ final class ReadAhead implements Iterator<Row<ByteString>>, AutoCloseable {
         close();
         stream = null;
         singles = 0;
-        singlesNeeded = streamedPages >= STREAM_PAGES_MIN ? 1 : 2 * singlesNeeded;
+        singlesNeeded = streamedPages >= STREAM_PAGES_MIN || hasChangedSource ? 1 : 2 * singlesNeeded;
+        firstSource = 0;
+        hasChangedSource = false;
         streamedPages = 0;
     }
 }
