@@ -4,9 +4,12 @@ use super::{
     outbox::{REPLY_BYTES_MAX, Ticket},
     unrouted::{UnroutedReads, is_plain_read, reads_at_once},
 };
-use crate::{Process, access::Sender};
+use crate::{Process, Responder, access::Sender};
 use futures_util::{FutureExt as _, StreamExt as _, stream::FuturesUnordered};
-use meridian_base::{error::Error, key::NodeId};
+use meridian_base::{
+    error::Error,
+    key::{NodeId, PartitionId},
+};
 use meridian_node::ReceivedRequest;
 use meridian_proto::{
     batch::Items,
@@ -181,4 +184,27 @@ pub(super) fn final_reply(process: &Process, reply: op::Reply, checked: &Result<
         (_, Err(error)) => return reply_of(reply.id, Err(error.clone())),
     }
     reply
+}
+
+/// As [`Responder::read_at_once`], and removes the answered requests. Answers none if rights have changed meanwhile.
+pub(super) fn read_at_once(
+    responder: &Responder,
+    sender: &Sender,
+    requests: &mut Vec<op::Request>,
+    began: Instant,
+    check: Option<&SharedCheck>,
+    out: &mut Vec<u8>,
+) -> usize {
+    let start = out.len();
+    let answered = responder.read_at_once(requests, began, check, out);
+    if !sender.is_current(responder.node()) {
+        out.truncate(start);
+        return 0;
+    }
+    requests.drain(..answered);
+    answered
+}
+
+pub(super) fn partition_of(job: &Job) -> PartitionId {
+    PartitionId(job.requests[0].route.expect("only requests with a route share a wait").partition)
 }

@@ -1,6 +1,7 @@
 //! The `Kv` service, which passes requests on rows to [`meridian_service::Responder`].
 
 mod bundles;
+mod checked_reads;
 mod heartbeats;
 pub(crate) mod inbox;
 mod job;

@@ -3,6 +3,7 @@
 //! Invariant: a request keeps its place until the pipeline has taken its answer. So the places bound the queue of answers.
 
 use bytes::Bytes;
+use meridian_base::invariant;
 use meridian_node::{Node, ResponseBudget};
 use parking_lot::Mutex;
 use std::{
@@ -153,6 +154,23 @@ impl Ticket {
         let pipeline = queue.pipeline.take();
         drop(queue);
         pipeline.into_iter().for_each(Waker::wake);
+    }
+
+    /// Whether both answer to the same pipeline.
+    pub(super) fn is_beside(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.shared, &other.shared)
+    }
+
+    /// Takes over the places of this many requests from a ticket [beside](Self::is_beside) it.
+    pub(super) fn take_from(&mut self, other: &mut Self, requests: usize) {
+        invariant!(self.is_beside(other) && self.place as usize == other.place as usize, "answers reach their client");
+        other.unanswered = other.unanswered.checked_sub(requests).expect("each request gets one answer");
+        self.unanswered += requests;
+    }
+
+    /// A ticket beside this one, without places.
+    pub(super) fn empty_beside(&self) -> Self {
+        Self { shared: Arc::clone(&self.shared), place: self.place, unanswered: 0 }
     }
 
     /// The pipeline's share of the memory for answers.

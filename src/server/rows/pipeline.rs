@@ -29,7 +29,7 @@ use super::{
     bundles::{ClientSpans, bundles, client_spans, is_watch},
     heartbeats::Heartbeats,
     inbox::{Inbox, unreadable},
-    job::{Job, Way},
+    job::{Job, Way, read_at_once},
     outbox::{Outbox, Place, REPLY_BYTES_MAX},
     shared_waits::{self, Queued, SharedWaits},
 };
@@ -272,14 +272,7 @@ impl Client {
             let job = self.job(Place::Executing, requests);
             return shared_waits::read(&self.waits, process, responder, job);
         }
-        shared_waits::read_at_once(
-            responder,
-            &self.sender,
-            &mut requests,
-            Instant::now(),
-            None,
-            begun(&mut self.at_once),
-        );
+        read_at_once(responder, &self.sender, &mut requests, Instant::now(), None, begun(&mut self.at_once));
         if !requests.is_empty() {
             self.job(Place::Executing, requests).start(process, &Span::untraced(), Way::default());
         }

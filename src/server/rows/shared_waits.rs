@@ -1,5 +1,5 @@
-//! Lets the requests of many pipelines wait together: linearizable reads for one leadership check, and writes for one place in the
-//! queue of their partition. One task waits for all of them, and puts each answer into the outbox of its pipeline.
+//! Lets the requests of many pipelines wait together: linearizable reads for their leadership checks, and writes for one place in
+//! the queue of their partition. One task waits for all of them, and puts each answer into the outbox of its pipeline.
 //!
 //! Invariants:
 //! * a read that meets a lock, or needs room for a large answer, goes on in a task of its own. So it delays no other client;
@@ -7,18 +7,17 @@
 
 use super::{
     bundles::ROUTED_BUNDLE_ROWS,
-    job::{self, Job, Way, final_reply},
+    checked_reads::CheckedReads,
+    job::{self, Job, Way, final_reply, partition_of},
 };
-use crate::{Process, Responder, access::Sender};
+use crate::{Process, Responder};
 use futures_util::future::join;
 use meridian_base::key::PartitionId;
-use meridian_kv::PREFETCH_ROWS_MAX;
 use meridian_proto::{
     batch::Items,
     op::{self, Op},
 };
 use meridian_service::{
-    SharedCheck,
     collector::{ASKED_ROW_BYTES, BUNDLE_ROWS, Collector},
     executor::{Terms, short_range_rows},
     forwarding::{is_short, waits_alike},
@@ -35,7 +34,7 @@ const ROW_BYTES: usize = ASKED_ROW_BYTES * BUNDLE_ROWS / ROUTED_BUNDLE_ROWS;
 /// The jobs of a node that wait for others to join them.
 #[derive(Default)]
 pub(crate) struct SharedWaits {
-    reads: Arc<Collector<PartitionId, Job, ()>>,
+    reads: Arc<Collector<(), Job, ()>>,
     writes: Arc<Collector<PartitionId, (Job, Unqueued), ()>>,
 }
 
@@ -46,66 +45,15 @@ pub(super) type Queued = oneshot::Receiver<()>;
 
 /// Answers short linearizable reads after the next leadership check of their partition.
 pub(super) fn read(waits: &SharedWaits, process: &Arc<Process>, responder: &Responder, job: Job) {
-    let partition = partition_of(&job);
     let deadline = responder.deadline_of(&job.requests, job.began);
     let rows: usize =
         job.requests.iter().map(|read| read.op.as_ref().and_then(short_range_rows).unwrap_or(1).max(1)).sum();
     let executor = || {
         let process = Arc::clone(process);
         let responder = responder.clone();
-        async move |jobs: Vec<Job>, deadline| {
-            let check = responder.check_leadership(partition, deadline).await.map(Arc::new);
-            let mut jobs = jobs.into_iter();
-            while jobs.len() > 0 {
-                check.iter().for_each(|check| check.prefetch(jobs.as_slice().iter().map(|job| &job.requests[0])));
-                jobs.by_ref()
-                    .take(PREFETCH_ROWS_MAX)
-                    .for_each(|job| read_after(&process, &responder, job, check.as_ref()));
-            }
-        }
+        move |jobs, deadline| CheckedReads { process, responder, deadline }.answer(jobs)
     };
-    waits.reads.hand_over(partition, job, rows * ROW_BYTES, deadline, |_, _| true, executor);
-}
-
-fn read_after(process: &Arc<Process>, responder: &Responder, mut job: Job, check: Option<&Arc<SharedCheck>>) {
-    let budget = job.ticket.budget(responder.node());
-    if budget.has_room() {
-        let mut answers = Vec::new();
-        let answered = read_at_once(
-            responder,
-            &job.sender,
-            &mut job.requests,
-            job.began,
-            check.map(|check| &**check),
-            &mut answers,
-        );
-        if answered > 0 {
-            let answers = budget.count(answers.into());
-            job.ticket.send(vec![answers], answered);
-        }
-    }
-    if !job.requests.is_empty() {
-        job.start(process, &Span::untraced(), Way { pass_to: None, check: check.cloned() });
-    }
-}
-
-/// As [`Responder::read_at_once`], and removes the answered requests. Answers none if rights have changed meanwhile.
-pub(super) fn read_at_once(
-    responder: &Responder,
-    sender: &Sender,
-    requests: &mut Vec<op::Request>,
-    began: Instant,
-    check: Option<&SharedCheck>,
-    out: &mut Vec<u8>,
-) -> usize {
-    let start = out.len();
-    let answered = responder.read_at_once(requests, began, check, out);
-    if !sender.is_current(responder.node()) {
-        out.truncate(start);
-        return 0;
-    }
-    requests.drain(..answered);
-    answered
+    waits.reads.hand_over((), job, rows * ROW_BYTES, deadline, |_, _| true, executor);
 }
 
 /// Whether these are a few writes of single rows that name their partition, and all wait for the same.
@@ -158,8 +106,4 @@ async fn write_together(process: &Arc<Process>, responder: &Responder, mut jobs:
     while !requests.is_empty() {
         responder.reply_together(&mut requests, began..deadline, Terms::default(), &mut out).await;
     }
-}
-
-fn partition_of(job: &Job) -> PartitionId {
-    PartitionId(job.requests[0].route.expect("only requests with a route share a wait").partition)
 }

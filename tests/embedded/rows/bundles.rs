@@ -94,3 +94,45 @@ async fn bundled_scans_and_counts_get_their_own_answers_and_errors_whatever_thei
         }
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn reads_of_many_partitions_share_a_message_and_each_needs_its_own_quorum() {
+    const KEYS: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
+    let _time = virtual_time();
+    let mut cluster = Cluster::start(3, 3).await;
+    cluster.create_split("shared", &KEYS[1..], 3).await;
+    cluster.create_split("alone", &KEYS[1..], 1).await;
+    tokio::time::sleep(std::time::Duration::from_secs(10)).await;
+
+    // One node leads partitions of both keyspaces, and follows in others.
+    let shared = cluster.partitions("shared").await;
+    let mut single = cluster.partitions("alone").await.into_iter().zip(KEYS);
+    let (alone, own_key) = single.find(|(one, _)| shared.iter().any(|other| other.leader == one.leader)).unwrap();
+    let here = cluster.index_of(alone.leader);
+
+    let rows = shared.iter().zip(KEYS).map(|(partition, key)| (partition.id, "shared", key));
+    let mut kv = cluster.kv(here).await;
+    let mut requests = Vec::new();
+    for (id, (partition, keyspace, key)) in (0..).zip(rows.chain([(alone.id, "alone", own_key)])) {
+        kv.put(put(keyspace, key, &id.to_string())).await.unwrap();
+        let (route, op) = (v1::Route { partition, tokens: None }, request::Op::Get(get(keyspace, key, None)));
+        requests.push(v1::Request { id, deadline_ms: 5_000, route: Some(route), op: Some(op) });
+    }
+
+    // For each answer, whether it has its row.
+    let mut read_all = async || {
+        let mut messages = kv.pipeline(tokio_stream::iter([Requests::of(&requests)])).await.unwrap().into_inner();
+        let mut found = Vec::new();
+        while let Some(message) = messages.message().await.unwrap() {
+            found.extend(message.items().unwrap().into_iter().map(|reply| match reply.result {
+                Some(reply::Result::Get(got)) => got.row.unwrap().value == reply.id.to_string(),
+                _ => false,
+            }));
+        }
+        found
+    };
+    assert_eq!(read_all().await, [true; 7]);
+
+    (0..3).filter(|index| *index != here).for_each(|index| cluster.dev.kill(index));
+    assert_eq!(read_all().await.into_iter().filter(|has_row| *has_row).count(), 1);
+}
