@@ -14,6 +14,8 @@ const (
 	lossesBeforePin = 2
 	// A run also takes one when its verifies have sent this many checks, and this many more for each row or range.
 	checksFree, checksPerRead = 1000, 4
+	// A verify of one row with a value of up to this size is a get.
+	rereadBytesMax = 1 << 10
 	// The time for a snapshot, if the transaction has four times as much left.
 	snapshotMax = 2 * time.Second
 	// Below this feature level, a later write can still get a version before the time of a snapshot.
@@ -139,7 +141,7 @@ func (t *Txn) verify(sinceRead bool) bool {
 	if !sinceRead {
 		t.moment.leaveOutLastGet(request)
 	}
-	reply, err := t.send(request)
+	reply, err := t.sendVerify(request)
 	if err != nil {
 		t.fail(err)
 	} else if !reply.GetApplied() {
@@ -148,6 +150,27 @@ func (t *Txn) verify(sinceRead bool) bool {
 		t.lose()
 	}
 	return t.err == nil
+}
+
+// sendVerify checks a single small row by reading it again. A get shares its wait with all reads of its node, and so costs less.
+func (t *Txn) sendVerify(request *pb.TransactRequest) (*pb.TransactReply, *Error) {
+	if len(request.Checks) != 1 || len(request.Ranges) > 0 {
+		return t.send(request)
+	}
+	at := place{request.Checks[0].Keyspace, string(request.Checks[0].Key)}
+	row := t.rows[at]
+	if !row.isFound || len(row.value) > rereadBytesMax {
+		return t.send(request)
+	}
+
+	k := t.shared.client.Keyspace(at.keyspace)
+	now, err := k.get(t.shared.call, at.key, k.newGetter())
+	if err != nil {
+		return nil, err
+	} else if now.Row.GetVersion() != row.version {
+		return &pb.TransactReply{ChangedRows: []uint32{0}}, nil
+	}
+	return &pb.TransactReply{Applied: true}, nil
 }
 
 // leaveOutLastGet saves a check, which often saves a partition. The other reads held before that get. If they still hold,

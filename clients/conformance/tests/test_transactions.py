@@ -48,6 +48,10 @@ def test_a_verify_leaves_out_the_last_get_unless_an_earlier_row_is_absent(stored
     for program in connect(thin, single.addresses, keyspace):
         requests = requests_for(single, program, "row/", [call])
         verifies = [one for one in requests if kv.Request.FromString(one.encoded).HasField("write")]
+        if program.language == "go":
+            # It checks a single row by a second get, after that of the next row.
+            behind = itertools.dropwhile(lambda one: not one.count("row/b"), requests)
+            verifies += [one for one in behind if one.count("row/a")]
         found = {"".join(letter for letter in "abc" if one.count(f"row/{letter}")) for one in verifies}
         assert sorted(found) == verified, program.language
 
