@@ -62,6 +62,7 @@ def headline(results: Json) -> str:
     step = results["throughput"]
     ways = ("meridian", "meridian-unary", "etcd", "valkey-pipelined")
     rows = [[NAMES[way], *rates_of(step["rates"][way], "put", "get")] for way in ways]
+    rows.insert(1, [f"{NAMES['meridian']}, 10 partitions", *rates_of(step["partitions"]["10"], "put", "get")])
     for way in ("meridian", "etcd", "valkey"):
         rows.append([f"{NAMES[way]}, separate clients", *rates_of(step["separate"][way], *SEPARATE[:2])])
     return f"{table(['store and client', 'puts/s', 'gets/s'], rows)}\n\n{setting(step['facts'])}"

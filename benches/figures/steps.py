@@ -92,7 +92,7 @@ def throughput(program: Path = MERIDIAN, client: Path | None = None) -> Json:
         "tls": tls,
         "floor": floor(client),
         "separate": rates(f"--only {','.join(SEPARATE_WAYS)} --workloads {','.join(SEPARATE)}"),
-        "partitions": {count: rates(f"{partitioned} {count}")["meridian"] for count in ("2", "64")},
+        "partitions": {count: rates(f"{partitioned} {count}")["meridian"] for count in ("2", "10", "64")},
         "rates": rates(f"--workloads {WORKLOADS}"),
     }
 
