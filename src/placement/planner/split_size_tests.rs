@@ -287,7 +287,8 @@ fn a_partition_is_split_before_it_moves_to_a_small_node() {
     world.state.apply(Command::RegisterNode(process(4, "a"))).unwrap();
     world.nodes = 4;
     let waits = |world: &World, nodes: [u64; 3], later_ms: u64| {
-        let (map, partition) = (world.state.map(), world.ids()[0]);
+        let map = world.state.map();
+        let partition = world.ids()[0];
         let epoch = map.partition(partition).unwrap().epoch;
         let step = Step::SetTarget { partition, epoch, nodes: nodes.map(NodeId).to_vec() };
         world.splits.must_split_before(&step, map, &world.liveness(), &world.loads, world.now_ms + later_ms)

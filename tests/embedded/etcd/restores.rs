@@ -122,7 +122,8 @@ async fn a_new_cluster_passes_a_revision_that_was_ahead_of_the_clock_and_of_all_
 
     for (ahead, warnings) in [(90_000_000_000_000, 0), (1 << 52, 1)] {
         cluster.client().await.admin().advance_etcd(ahead).await.unwrap();
-        let (options, progress) = (CreateOptions::default(), Progress::default());
+        let options = CreateOptions::default();
+        let progress = Progress::default();
         backup::create(&connected(&cluster).await, &older.0, &options, &progress).await.unwrap();
 
         for saved in [&older, &Saved::of(&cluster).await] {

@@ -115,7 +115,8 @@ async fn reads_of_many_partitions_share_a_message_and_each_needs_its_own_quorum(
     let mut requests = Vec::new();
     for (id, (partition, keyspace, key)) in (0..).zip(rows.chain([(alone.id, "alone", own_key)])) {
         kv.put(put(keyspace, key, &id.to_string())).await.unwrap();
-        let (route, op) = (v1::Route { partition, tokens: None }, request::Op::Get(get(keyspace, key, None)));
+        let route = v1::Route { partition, tokens: None };
+        let op = request::Op::Get(get(keyspace, key, None));
         requests.push(v1::Request { id, deadline_ms: 5_000, route: Some(route), op: Some(op) });
     }
 
