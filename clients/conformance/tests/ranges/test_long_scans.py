@@ -80,12 +80,16 @@ def test_a_long_scan_takes_two_requests(single, thin, keyspace):
 
 
 def test_the_rows_of_each_partition_come_from_the_node_that_has_them(cluster, thin):
+    def owners_of(name):
+        """The nodes of the partitions in key order, without repeats. The balancer can move a partition at any time."""
+        owners = [cluster.addresses[cluster.leader(name, key)] for key in ["far/0", "far/11", "far/21"]]
+        return [address for address, _ in itertools.groupby(owners)]
+
+    # The ring may put all partitions of a keyspace on one node.
+    candidates = (cluster.keyspace("--replicas", "1", "--split-at", "far/10500,far/20500") for _ in range(20))
+    name = next(one for one in candidates if len(owners_of(one)) > 1)
     rows = [[f"far/{number:05}", "v" * 100] for number in range(30_000)]
-    name = cluster.keyspace("--replicas", "1", "--split-at", "far/10500,far/20500")
     cluster.load(name, rows)
-    owners = [cluster.addresses[cluster.leader(name, key)] for key in ["far/0", "far/11", "far/21"]]
-    expected = [address for address, _ in itertools.groupby(owners)]
-    assert len(expected) > 1
 
     def streams_of(program, step):
         with cluster.recording() as traffic:
@@ -93,13 +97,11 @@ def test_the_rows_of_each_partition_come_from_the_node_that_has_them(cluster, th
         return [request.address for request in traffic.naming("far/") if request.method == "ScanStream"][::step]
 
     for program, step in itertools.product(connect(thin, cluster.addresses, name), [1, -1]):
-        eventually(lambda: streams_of(program, step) == expected, f"{program.language} follows the rows")  # noqa: B023
+        eventually(lambda: streams_of(program, step) == owners_of(name), f"{program.language} follows the rows")  # noqa: B023
 
-    # Without other connections, a stream soon goes on to the end.
-    for program in connect(thin, owners[:1], name, oneConnection=True):
-        with Stalls() as stalls:
-            streams = streams_of(program, 1)
-        assert len(streams) <= 5 or stalls.count, program.language
+    # Without other connections, handovers soon stop. Only a move during the scan adds streams.
+    for program in connect(thin, owners_of(name)[:1], name, oneConnection=True):
+        eventually(lambda: len(streams_of(program, 1)) <= 5, f"{program.language} opens few streams")  # noqa: B023
 
 
 def test_options_hold_beyond_the_first_page(single, running, keyspace):
