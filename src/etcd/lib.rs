@@ -16,7 +16,7 @@
 /// The messages, from `proto/etcd/etcd.proto`.
 #[allow(missing_docs, clippy::all, unreachable_pub, unused_qualifications, reason = "generated; named as in etcd")]
 pub mod pb {
-    include!("../../proto/generated/etcdserverpb.rs");
+    include!("generated/etcdserverpb.rs");
 }
 
 mod bolt;
@@ -41,7 +41,7 @@ pub use shape::{KEY_BYTES_MAX, REQUEST_BYTES_MAX, ROW_BYTES_MAX, TXN_OPS_MAX};
 pub use snapshot_file::{SnapshotFile, SnapshotOutline};
 
 /// Descriptors of the services, from which their JSON form follows.
-pub const DESCRIPTORS: &[u8] = include_bytes!("../../proto/generated/etcd.bin");
+pub const DESCRIPTORS: &[u8] = include_bytes!("generated/etcd.bin");
 
 /// The version of etcd that nodes report. Clients choose features by it: Kubernetes asks for the progress of its watches
 /// from 3.5.13 on. It tries `RangeStream` whatever the version.

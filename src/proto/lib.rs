@@ -1,6 +1,6 @@
 //! The generated protobuf code, and the conversion of errors to and from messages and gRPC statuses.
 //!
-//! `generated` is a link to `proto/generated`, because `cargo package` takes only the folder of the crate.
+//! `cargo proto` writes `generated` from `proto/`. It lies here, because `cargo package` takes only the folder of the crate.
 
 /// The public API, `meridian.v1`.
 #[allow(missing_docs, clippy::all, unreachable_pub, unused_qualifications, reason = "generated; documented in proto/")]

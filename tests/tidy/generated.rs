@@ -8,7 +8,7 @@ use std::fs;
 #[test]
 fn the_generated_code_belongs_to_the_proto_files() {
     let proto = root().join("proto");
-    let fingerprints = fs::read_to_string(proto.join("generated/sha256")).unwrap();
+    let fingerprints = fs::read_to_string(proto.join("generated.sha256")).unwrap();
     for line in fingerprints.lines() {
         let (fingerprint, path) = line.split_once("  ").unwrap();
         let now = format!("{:x}", Sha256::digest(fs::read(proto.join(path)).unwrap()));

@@ -29,8 +29,7 @@ pub(crate) fn root() -> PathBuf {
 
 fn rust_files(folder: &Path, into: &mut Vec<PathBuf>) {
     let mut entries: Vec<PathBuf> = fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path()).collect();
-    // The generated code is linked into the sources.
-    entries.retain(|path| !path.is_symlink());
+    entries.retain(|path| !path.ends_with("generated"));
     entries.sort();
     for path in entries {
         if path.is_dir() {

@@ -5753,7 +5753,10 @@ type EtcdStore struct {
 	// Its quota of bytes. 0: none.
 	QuotaBytes uint64 `protobuf:"varint,3,opt,name=quota_bytes,json=quotaBytes,proto3" json:"quota_bytes,omitempty"`
 	// Left out if no replica has answered. Below feature level 4, only the replica of the node that was called answers.
-	Figures       *EtcdFigures `protobuf:"bytes,4,opt,name=figures,proto3" json:"figures,omitempty"`
+	Figures *EtcdFigures `protobuf:"bytes,4,opt,name=figures,proto3" json:"figures,omitempty"`
+	// A later store of this name begins above this revision, even if all replicas are lost. It is 0 unless the store was dropped before,
+	// or is ahead of the clock. Nodes before 0.7 leave it out.
+	NotedRevision *uint64 `protobuf:"varint,5,opt,name=noted_revision,json=notedRevision,proto3,oneof" json:"noted_revision,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -5814,6 +5817,13 @@ func (x *EtcdStore) GetFigures() *EtcdFigures {
 		return x.Figures
 	}
 	return nil
+}
+
+func (x *EtcdStore) GetNotedRevision() uint64 {
+	if x != nil && x.NotedRevision != nil {
+		return *x.NotedRevision
+	}
+	return 0
 }
 
 // The size and the load of a store of etcd's API.
@@ -7657,13 +7667,15 @@ const file_meridian_v1_admin_proto_rawDesc = "" +
 	"\vpermissions\x18\x05 \x03(\v2\x1b.meridian.v1.EtcdPermissionR\vpermissions\"\x17\n" +
 	"\x15ListEtcdStoresRequest\"E\n" +
 	"\x13ListEtcdStoresReply\x12.\n" +
-	"\x06stores\x18\x01 \x03(\v2\x16.meridian.v1.EtcdStoreR\x06stores\"\x92\x01\n" +
+	"\x06stores\x18\x01 \x03(\v2\x16.meridian.v1.EtcdStoreR\x06stores\"\xd1\x01\n" +
 	"\tEtcdStore\x12\x1a\n" +
 	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\x12\x14\n" +
 	"\x05nodes\x18\x02 \x03(\x04R\x05nodes\x12\x1f\n" +
 	"\vquota_bytes\x18\x03 \x01(\x04R\n" +
 	"quotaBytes\x122\n" +
-	"\afigures\x18\x04 \x01(\v2\x18.meridian.v1.EtcdFiguresR\afigures\"\xbf\x02\n" +
+	"\afigures\x18\x04 \x01(\v2\x18.meridian.v1.EtcdFiguresR\afigures\x12*\n" +
+	"\x0enoted_revision\x18\x05 \x01(\x04H\x00R\rnotedRevision\x88\x01\x01B\x11\n" +
+	"\x0f_noted_revision\"\xbf\x02\n" +
 	"\vEtcdFigures\x12\x16\n" +
 	"\x06leader\x18\x01 \x01(\x04R\x06leader\x12\x1a\n" +
 	"\brevision\x18\x02 \x01(\x04R\brevision\x12\x12\n" +
@@ -8108,6 +8120,7 @@ func file_meridian_v1_admin_proto_init() {
 	file_meridian_v1_admin_proto_msgTypes[54].OneofWrappers = []any{}
 	file_meridian_v1_admin_proto_msgTypes[60].OneofWrappers = []any{}
 	file_meridian_v1_admin_proto_msgTypes[65].OneofWrappers = []any{}
+	file_meridian_v1_admin_proto_msgTypes[83].OneofWrappers = []any{}
 	file_meridian_v1_admin_proto_msgTypes[92].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{

@@ -1,6 +1,6 @@
-//! Compiles `proto/` to the Rust code in `proto/generated/`.
+//! Compiles `proto/` to the Rust code in `src/proto/generated/` and `src/etcd/generated/`.
 //!
-//! The generated code is committed, so that users build neither a protobuf compiler nor a code generator. `sha256` there
+//! The generated code is committed, so that users build neither a protobuf compiler nor a code generator. `generated.sha256`
 //! lists the fingerprints of all inputs and outputs; `tests/tidy` compares them, and fails if this program was not run.
 
 use prost::Message as _;
@@ -17,12 +17,17 @@ const FILES: [&str; 5] = [
 
 const ETCD: &str = "etcd/etcd.proto";
 
-const GENERATED: [&str; 5] =
-    ["meridian.v1.rs", "meridian.internal.v1.rs", "meridian_v1.bin", "etcdserverpb.rs", "etcd.bin"];
+const GENERATED: [&str; 5] = [
+    "proto/generated/meridian.v1.rs",
+    "proto/generated/meridian.internal.v1.rs",
+    "proto/generated/meridian_v1.bin",
+    "etcd/generated/etcdserverpb.rs",
+    "etcd/generated/etcd.bin",
+];
 
 fn main() -> Result<(), Box<dyn Error>> {
     let proto = Path::new(env!("CARGO_MANIFEST_DIR")).parent().ok_or("no parent")?;
-    let out = proto.join("generated");
+    let out = proto.join("../src/proto/generated");
     let descriptors = protox::compile(FILES, [proto])?;
 
     // Reflection shows only the public services.
@@ -42,17 +47,18 @@ fn main() -> Result<(), Box<dyn Error>> {
     without_kv_server(&out.join("meridian.v1.rs"))?;
 
     // Nodes answer these services without tonic, so only the messages are generated.
+    let out = proto.join("../src/etcd/generated");
     let mut etcd = protox::compile([ETCD], [proto])?;
     etcd.file.iter_mut().for_each(|file| file.source_code_info = None);
     fs::write(out.join("etcd.bin"), etcd.encode_to_vec())?;
     tonic_prost_build::configure().out_dir(&out).bytes(".").build_client(false).build_server(false).compile_fds(etcd)?;
 
-    let generated = GENERATED.map(|name| format!("generated/{name}"));
+    let generated = GENERATED.map(|name| format!("../src/{name}"));
     let mut fingerprints = String::new();
     for path in FILES.iter().copied().chain([ETCD]).chain(generated.iter().map(String::as_str)) {
         writeln!(fingerprints, "{:x}  {path}", Sha256::digest(fs::read(proto.join(path))?))?;
     }
-    fs::write(out.join("sha256"), fingerprints)?;
+    fs::write(proto.join("generated.sha256"), fingerprints)?;
     Ok(())
 }
 

@@ -68,7 +68,9 @@ pub(super) async fn list(node: &Node, is_wanted: &(dyn Fn(&str) -> bool + Sync))
     let described = |(name, partition): (&str, &Partition)| {
         let nodes = partition.members.iter().map(|member| member.node.0).collect();
         let quota_bytes = map.policies().quota(Owner::Keyspace(name)).bytes_max;
-        (name.to_owned(), v1::EtcdStore { keyspace: name.to_owned(), nodes, quota_bytes, figures: None })
+        let noted_revision = Some(map.policies().noted_revision(name));
+        let store = v1::EtcdStore { keyspace: name.to_owned(), nodes, quota_bytes, figures: None, noted_revision };
+        (name.to_owned(), store)
     };
     let mut stores: BTreeMap<_, _> = map.etcd_stores().filter(|(name, _)| is_wanted(name)).map(described).collect();
     let mut nodes: BTreeSet<NodeId> = stores.values().flat_map(|store| &store.nodes).copied().map(NodeId).collect();

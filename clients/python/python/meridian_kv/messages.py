@@ -847,6 +847,9 @@ class EtcdStore:
     #: Left out if no replica has answered. Below feature level 4, only the replica of the node that
     #: was called answers.
     figures: EtcdFigures | None
+    #: A later store of this name begins above this revision, even if all replicas are lost. It is 0
+    #: unless the store was dropped before, or is ahead of the clock. Nodes before 0.7 leave it out.
+    noted_revision: int | None
 
 
 @dataclass(frozen=True)

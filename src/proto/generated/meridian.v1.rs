@@ -4170,6 +4170,10 @@ pub struct EtcdStore {
     /// Left out if no replica has answered. Below feature level 4, only the replica of the node that was called answers.
     #[prost(message, optional, tag = "4")]
     pub figures: ::core::option::Option<EtcdFigures>,
+    /// A later store of this name begins above this revision, even if all replicas are lost. It is 0 unless the store was dropped before,
+    /// or is ahead of the clock. Nodes before 0.7 leave it out.
+    #[prost(uint64, optional, tag = "5")]
+    pub noted_revision: ::core::option::Option<u64>,
 }
 /// The size and the load of a store of etcd's API.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
