@@ -35,7 +35,7 @@ pub trait Cluster: Send + Sync {
         Box::pin(std::future::ready(Ok(Vec::new())))
     }
 
-    /// The revisions of the stores of etcd's API that the user sees, and that have a replica which answers.
+    /// The revision that a restore must pass, for each store of etcd's API that the user sees. A store is left out if that is unknown.
     fn etcd_revisions(&self) -> BoxFuture<'_, BTreeMap<String, u64>> {
         Box::pin(async { BTreeMap::new() })
     }
@@ -145,7 +145,12 @@ impl Cluster for Connected {
             // Nodes before 0.4 do not have this call, and their rows are saved anyway.
             let admin = self.client.admin().sharing_connection();
             let stores = self.insist(|| admin.etcd_stores()).await.unwrap_or_default();
-            stores.into_iter().filter_map(|store| Some((store.keyspace, store.figures?.revision))).collect()
+            let revision_of = |store: v1::EtcdStore| {
+                // The replicas may lag, or answer too late. The driver has noted each revision that the clock does not pass anyway.
+                let told = store.figures.map(|figures| figures.revision);
+                Some((store.keyspace, told.max(store.noted_revision)?))
+            };
+            stores.into_iter().filter_map(revision_of).collect()
         })
     }
 

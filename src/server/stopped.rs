@@ -60,10 +60,12 @@ impl StoppedRows {
         let empty = |layout| kv::Store::new(kv::StoreConfig { layout, span: Span::all(), limits: Default::default() });
         let mut stores: BTreeMap<_, _> =
             map.keyspaces().values().map(|found| (found.id, empty(found.layout))).collect();
-        let mut etcd_revisions = BTreeMap::new();
+        let noted = map.etcd_stores().map(|(name, _)| (name.to_owned(), map.policies().noted_revision(name)));
+        let mut etcd_revisions: BTreeMap<_, _> = noted.collect();
         for piece in pieces {
             if let Some(view) = piece.store.etcd() {
-                etcd_revisions.insert(map.keyspaces()[&piece.keyspace].name.clone(), view.revision().unsigned_abs());
+                let revision = etcd_revisions.entry(map.keyspaces()[&piece.keyspace].name.clone()).or_default();
+                *revision = view.revision().unsigned_abs().max(*revision);
             }
             let before = stores.remove(&piece.keyspace).expect("each piece belongs to a keyspace of the map");
             stores.insert(piece.keyspace, before.with_rows_of(piece.store));

@@ -397,7 +397,11 @@ impl Backup<'_> {
 
         let told = self.cluster.etcd_revisions().await;
         let before = &self.manifest.content.etcd_revisions;
-        let revision_of = |name: &String| told.get(name).or_else(|| before.get(name)).copied().unwrap_or(0);
+        let revision_of = |name: &String| {
+            // An unknown revision counts as in the backups of older releases, whose restore warns of the large jump.
+            let unknown = || before.get(name).copied().unwrap_or(0).max(meridian_kv::ETCD_REVISION_OF_OLD_COPY);
+            told.get(name).copied().unwrap_or_else(unknown)
+        };
         stores.into_iter().map(|name| (name.clone(), revision_of(name))).collect()
     }
 

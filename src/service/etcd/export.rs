@@ -25,6 +25,8 @@ use tokio::time::{Instant, sleep};
 const RELAYED_EXPORT: Level = Level::SEVENTH;
 /// Longest wait for the newest writes, and for memory. A replica behind a slow link can lag by many seconds.
 const BEGIN_MAX: Duration = Duration::from_secs(60);
+/// The quorum counts as lost after this time without contact. A pause or a full link often interrupts the contact for less.
+const QUORUM_LOST_AFTER: Duration = Duration::from_secs(15);
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 /// The window of keys has these bytes, if the budget for answers has eight times as many left.
 const WINDOW_BYTES: u64 = 24 << 20;
@@ -78,18 +80,29 @@ impl Etcd {
         begun.map_ok(move |running| stream::try_unfold(Some(running), next)).try_flatten().boxed()
     }
 
-    async fn begin_export(self: Arc<Self>, replica: Replica) -> Result<RunningExport, Fault> {
-        // Without a quorum, a snapshot saves what this replica has, as in etcd.
-        let deadline = Instant::now() + BEGIN_MAX;
-        let has_quorum = || !self.node.liveness().quorum_lost(&replica.partition.group().status().voters);
-        while let Err(error) = self.bundles.wait_until_fresh(&self.node, &replica.partition, deadline).await
-            && has_quorum()
-        {
-            if Instant::now() >= deadline {
+    /// Waits until the replica has all acknowledged writes. Without a quorum, a snapshot saves what this replica has, as in etcd.
+    async fn wait_for_newest_writes(&self, replica: &Replica, deadline: Instant) -> Result<(), Fault> {
+        let mut lost_since = None;
+        while let Err(error) = self.bundles.wait_until_fresh(&self.node, &replica.partition, deadline).await {
+            let now = Instant::now();
+            let is_lost = self.node.liveness().quorum_lost(&replica.partition.group().status().voters);
+            lost_since = is_lost.then_some(lost_since.unwrap_or(now));
+
+            if lost_since.is_some_and(|since| now - since >= QUORUM_LOST_AFTER) {
+                tracing::warn!(store = %self.name, "no quorum answers, so the snapshot may lack the newest writes");
+                break;
+            }
+            if now >= deadline {
                 return Err(error.into());
             }
             sleep(LOOK_EVERY).await;
         }
+        Ok(())
+    }
+
+    async fn begin_export(self: Arc<Self>, replica: Replica) -> Result<RunningExport, Fault> {
+        let deadline = Instant::now() + BEGIN_MAX;
+        self.wait_for_newest_writes(&replica, deadline).await?;
 
         // A snapshot lasts long, so it takes neither the store's permit to grow nor the node's overdraft.
         let mut room = self.answers.room();

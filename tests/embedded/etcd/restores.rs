@@ -147,6 +147,10 @@ async fn a_store_that_was_ahead_of_the_clock_passes_its_revision_after_it_has_lo
     let lost = cluster.index_of(store.leader);
     cluster.dev.kill(lost);
 
+    // No replica tells a backup the revision.
+    let saved = backup::Cluster::etcd_revisions(&connected(&cluster).await).await;
+    assert!(saved["_etcd.alone"] >= AHEAD, "{saved:?}");
+
     let left = cluster.running()[0];
     let recover = v1::RecoverPartitionRequest { partition: store.id, accept_data_loss: true, from: 0 };
     eventually("a recovery", async || cluster.admin(left).await.recover_partition(recover).await.ok()).await;

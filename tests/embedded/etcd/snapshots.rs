@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{
     ports::access::add,
-    support::{eventually, virtual_time},
+    support::{equal_digests, eventually, virtual_time},
 };
 use etcd_file::EtcdFile;
 use meridian::{
@@ -19,6 +19,8 @@ use meridian::{
     proto::v1::Right,
 };
 use sha2::{Digest as _, Sha256};
+use std::time::Duration;
+use tokio::time::sleep;
 
 async fn save(caller: &Caller) -> EtcdFile {
     let mut pieces = caller.stream::<pb::SnapshotResponse>(Method::Snapshot, pb::Empty {}).await;
@@ -50,6 +52,29 @@ async fn each_node_saves_the_store_and_the_last_replica_does_without_a_quorum() 
         cluster.dev.stop_node(index).await;
     }
     assert!(save(&callers[last]).await == expected);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_snapshot_waits_for_a_quorum_that_is_lost_for_some_seconds() {
+    let _time = virtual_time();
+    let (mut cluster, callers) = start(3).await;
+    callers[0].put("old", "", 0).await.unwrap();
+    equal_digests(&cluster, cluster.led("_etcd").await.id, 3).await;
+
+    // The first node misses a write, and comes back alone.
+    cluster.dev.stop_node(0).await;
+    let newest = callers[1].put("new", "", 0).await.unwrap();
+    cluster.dev.kill(1);
+    cluster.dev.kill(2);
+    cluster.dev.restart(0).await.unwrap();
+    sleep(Duration::from_secs(3)).await;
+
+    let behind = Caller::of(cluster.dev.etcd_addresses()[0]);
+    let quorum_returns = async {
+        sleep(Duration::from_secs(6)).await;
+        cluster.dev.restart(1).await.unwrap();
+    };
+    assert_eq!(tokio::join!(save(&behind), quorum_returns).0.revision, newest);
 }
 
 #[tokio::test(start_paused = true)]
