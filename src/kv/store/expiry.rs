@@ -54,9 +54,7 @@ impl Store {
             return;
         }
         let version = self.next_version();
-        for key in &keys {
-            self.state.table.remove(key, version);
-        }
+        self.state.table.remove_each(&keys, version);
     }
 
     /// When the partition needs its next entry, to remove a row, a session or a change in the history. The time is in

@@ -254,6 +254,7 @@ impl Block {
     }
 
     /// Removes a row, at this version. Returns it; with its content if that `is_needed`.
+    /// The caller must call [`Self::compact_if_sparse`] after its last removal.
     pub(super) fn remove(&mut self, probe: Probe<'_>, version: Version, is_needed: bool) -> Option<Gone> {
         let leaf_at = self.bounds.floor(probe.key);
         let leaf = &mut self.leaves[leaf_at];
@@ -271,7 +272,6 @@ impl Block {
         self.buffers.sides.iter_mut().for_each(|sides| sides.add_digest(probe.key, removed.digest.wrapping_neg()));
         self.note_removal(leaf_at, version);
         self.merge_leaf_if_small(leaf_at);
-        self.compact_if_sparse();
         Some(gone)
     }
 
@@ -297,7 +297,7 @@ impl Block {
         self.leaves[right - 1].extend(&removed, 0);
     }
 
-    fn compact_if_sparse(&mut self) {
+    pub(super) fn compact_if_sparse(&mut self) {
         if self.buffers.is_sparse() {
             self.compact();
         }

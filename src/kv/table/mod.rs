@@ -270,8 +270,19 @@ impl Table {
 
     /// Removes a row. Returns whether there was one. `version` is that of the removal.
     pub(super) fn remove(&mut self, key: &[u8], version: Version) -> bool {
+        self.remove_before(key, None, version)
+    }
+
+    /// Removes rows that the table has. This is fastest if their keys are in order.
+    pub(super) fn remove_each(&mut self, keys: &[Box<[u8]>], version: Version) {
+        for (at, key) in keys.iter().enumerate() {
+            self.remove_before(key, keys.get(at + 1).map(AsRef::as_ref), version);
+        }
+    }
+
+    fn remove_before(&mut self, key: &[u8], next: Option<&[u8]>, version: Version) -> bool {
         let is_saved = self.undo.as_ref().is_some_and(|undo| undo.needs(key));
-        let Some(gone) = self.rows.remove(Probe::new(key), version, is_saved || self.history.is_some()) else {
+        let Some(gone) = self.rows.remove(Probe::new(key), next, version, is_saved || self.history.is_some()) else {
             return false;
         };
         self.removals.add(key, version);
@@ -284,9 +295,7 @@ impl Table {
     pub(super) fn remove_some(&mut self, span: &Span, is_meant: impl Fn(&[u8]) -> bool, version: Version) -> u64 {
         let keys: Vec<Box<[u8]>> =
             self.range(span).map(StoredRow::key).filter(|key| is_meant(key)).map(Into::into).collect();
-        for key in &keys {
-            self.remove(key, version);
-        }
+        self.remove_each(&keys, version);
         keys.len() as u64
     }
 

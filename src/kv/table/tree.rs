@@ -194,10 +194,26 @@ impl Tree {
     }
 
     /// Removes a row, at this version. Returns it; with its content if that `is_needed`.
-    pub(super) fn remove(&mut self, probe: Probe<'_>, version: Version, is_needed: bool) -> Option<Gone> {
+    /// `next` is a row that the caller will remove right afterwards. A block is compacted only after the last of its rows, so that
+    /// rows which are about to go are not copied again and again.
+    pub(super) fn remove(
+        &mut self,
+        probe: Probe<'_>,
+        next: Option<&[u8]>,
+        version: Version,
+        is_needed: bool,
+    ) -> Option<Gone> {
         let at = Some(self.bounds.floor(probe.key)).filter(|at| *at < self.blocks.len())?;
-        let gone = self.change(at, |block| block.remove(probe, version, is_needed))?;
-        self.balance(at, true);
+        let is_last = next.is_none_or(|next| self.bounds.floor(next) != at);
+
+        let gone = self.change(at, |block| {
+            let gone = block.remove(probe, version, is_needed)?;
+            if is_last {
+                block.compact_if_sparse();
+            }
+            Some(gone)
+        })?;
+        self.balance(at, is_last);
         Some(gone)
     }
 

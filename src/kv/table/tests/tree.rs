@@ -46,10 +46,25 @@ fn leaves_and_blocks_that_lose_their_rows_are_merged() {
     let mut keys: Vec<u64> = (0..ROWS).filter(|key| key % 20 != 0).collect();
     keys.sort_by_key(|key| mix(*key));
     for key in keys {
-        assert!(tree.remove(Probe::new(&key.to_be_bytes()), 2, false).is_some());
+        assert!(tree.remove(Probe::new(&key.to_be_bytes()), None, 2, false).is_some());
     }
     tree.audit();
     assert!(fill(&tree) >= 40, "{} %", fill(&tree));
+    assert!(tree.blocks.len() as u64 <= 3 * tree.sums.rows / BLOCK_ROWS, "{} blocks", tree.blocks.len());
+}
+
+#[test]
+fn a_run_of_removals_copies_no_row_that_is_about_to_go() {
+    let keys = Vec::from_iter((100..ROWS - 100).map(u64::to_be_bytes));
+    let mut tree = tree_of(0..ROWS);
+    let read = rows_read_by(|| {
+        for (at, key) in keys.iter().enumerate() {
+            tree.remove(Probe::new(key), keys.get(at + 1).map(|next| &next[..]), 2, false).unwrap();
+        }
+    });
+
+    tree.audit();
+    assert!(read <= 3 * ROWS, "{read} rows were read");
     assert!(tree.blocks.len() as u64 <= 3 * tree.sums.rows / BLOCK_ROWS, "{} blocks", tree.blocks.len());
 }
 
@@ -124,9 +139,9 @@ fn a_large_row_stays_where_it_is() {
     tree.put(probe, large(1), false);
     let address = tree.get(probe).unwrap().bytes().as_ptr();
     (0..500).for_each(|key| put(&mut tree, mix(key), Expiry::NEVER));
-    (0..400).for_each(|key| _ = tree.remove(Probe::new(&mix(key).to_be_bytes()), 2, false));
+    (0..400).for_each(|key| _ = tree.remove(Probe::new(&mix(key).to_be_bytes()), None, 2, false));
     tree.put(probe, large(3), false);
     let mut tree = tree.split_off(&[0x70]).extract(&meridian_base::key::token(probe.key).to_be_bytes());
-    let gone = tree.remove(probe, 4, true).unwrap().row.unwrap();
+    let gone = tree.remove(probe, None, 4, true).unwrap().row.unwrap();
     assert_eq!(gone.bytes().as_ptr(), address);
 }
