@@ -190,16 +190,29 @@ pub(crate) fn start_planned(node: &Arc<Node>, map: &Map, health: &placement::Liv
     due
 }
 
-/// Removes the moves that must wait for a split. The planners propose them again.
+/// Removes the moves that must wait for a split. The planners propose them again, and `partition why` shows the wait.
 pub(crate) fn postpone_large_moves(
     node: &Node,
     map: &Map,
     health: &placement::Liveness,
     decisions: &mut Vec<placement::Decision>,
 ) {
-    let state = node.soft_state.lock();
+    let state = &mut *node.soft_state.lock();
     let now_ms = state.now_ms();
-    decisions.retain(|decision| !state.splits.must_split_before(&decision.step, map, health, &state.loads, now_ms));
+    let must_wait = |decision: &mut placement::Decision| {
+        state.splits.must_split_before(&decision.step, map, health, &state.loads, now_ms)
+    };
+
+    for decision in decisions.extract_if(.., must_wait) {
+        let result = "postponed until it is split, because it is too large for the new node".to_owned();
+        state.decision_log.note(
+            node.clock.wall_ms(),
+            decision.partition(),
+            "it moves".to_owned(),
+            &decision.why,
+            result,
+        );
+    }
 }
 
 async fn run_planned(node: &Node, split: &SplitProposal) {
