@@ -35,6 +35,8 @@ type KeyStream = BoxStream<'static, Result<Vec<Bytes>, Status>>;
 #[derive(Clone, Copy, PartialEq, Debug)]
 enum Method {
     ScanStream,
+    /// A scan whose node may end it early, and which goes on in a new stream.
+    HandedOverScan,
     Pipeline,
     WatchMap,
 }
@@ -59,7 +61,8 @@ pub(super) async fn read(context: Arc<Context>) {
     while context.goes_on() {
         pause(rng, 100..600).await;
         let Some(n) = context.any_node(rng) else { continue };
-        let method = [Method::ScanStream, Method::Pipeline, Method::WatchMap][rng.random_range(0..3)];
+        let method =
+            [Method::ScanStream, Method::HandedOverScan, Method::Pipeline, Method::WatchMap][rng.random_range(0..4)];
         let Ok(Some(stream)) = timeout(DEADLINE, open(context.world.addresses().of(n), method)).await else { continue };
 
         if method == Method::WatchMap || rng.random_bool(0.4) {
@@ -98,6 +101,7 @@ async fn open(address: String, method: Method) -> Option<KeyStream> {
             let pages = KvClient::new(channel).scan_stream(scan).await.ok()?.into_inner();
             pages.map_ok(|page| page.rows.into_iter().map(|row| row.key).collect()).boxed()
         }
+        Method::HandedOverScan => handed_over_scan(KvClient::new(channel)).await.ok()?,
         Method::Pipeline => {
             let requests = stream::iter(Vec::from_iter((1..).zip(keys()).map(get_request)));
             let replies = KvClient::new(channel).pipeline(requests).await.ok()?.into_inner();
@@ -108,6 +112,24 @@ async fn open(address: String, method: Method) -> Option<KeyStream> {
             updates.map_ok(|_| Vec::new()).boxed()
         }
     })
+}
+
+async fn handed_over_scan(mut client: KvClient<Channel>) -> Result<KeyStream, Status> {
+    let scan = v1::ScanRequest { keyspace: KEYSPACE.into(), page_rows: 1, hands_over: true, ..Default::default() };
+    let pages = client.scan_stream(scan.clone()).await?.into_inner();
+
+    let keys = stream::try_unfold((client, scan, pages), |(mut client, mut scan, mut pages)| async move {
+        let mut page = pages.message().await?;
+        if page.is_none() && !scan.page_token.is_empty() {
+            pages = client.scan_stream(scan.clone()).await?.into_inner();
+            page = pages.message().await?;
+        }
+
+        let Some(page) = page else { return Ok(None) };
+        scan.page_token = page.next_page_token;
+        Ok(Some((page.rows.into_iter().map(|row| row.key).collect(), (client, scan, pages))))
+    });
+    Ok(keys.boxed())
 }
 
 async fn connect(address: String) -> Option<Channel> {
