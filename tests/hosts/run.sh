@@ -145,6 +145,26 @@ up_after_wipe_keeps_the_package() {
   on h1 'grep -q override_rc /etc/needrestart/conf.d/meridian.conf'
 }
 
+each_host_gets_the_package_for_its_processor() {
+  mkdir both
+  for processor in x86_64 aarch64; do
+    printf '#!/bin/sh\nexec /run/meridian "$@" # %s\n' $processor >release/meridian
+    tar -czf both/meridian-1-$processor.tar.gz release
+  done
+  (cd both && sha256sum meridian-* >SHA256SUMS)
+  for pair in h1:x86_64 h2:aarch64 h3:x86_64; do
+    printf '#!/bin/sh\necho %s\n' "${pair#*:}" | on "${pair%:*}" 'install /dev/stdin /usr/bin/uname'
+  done
+
+  gives 1 'h2: its processor is aarch64' deploy roll --package both/meridian-1-x86_64.tar.gz
+  gives 0 'healthy: 3' deploy roll --package both
+  on h1 'grep -q x86_64 /usr/local/bin/meridian'
+  on h2 'grep -q aarch64 /usr/local/bin/meridian'
+  rm -r both
+  gives 0 'nothing was changed' deploy up
+  if grep 'keeps its old' said; then fail "a host seems to need a roll"; fi
+}
+
 # The systemd unit makes such a link's target read-only.
 a_log_on_a_read_only_disk_names_the_setting() {
   mkdir -p linked disk
@@ -160,7 +180,7 @@ for number in 1 2 3; do boot $number; done
 for step in a_firewall_between_later_hosts_is_found roll_cures_full_memory a_failed_setting_is_not_spread \
   backups_work_on_a_fresh_disk_and_keep_their_key an_older_folder_changes_nothing_until_it_fetches two_folders_cannot_work_at_once \
   no_node_is_drained_beside_a_full_disk a_retired_ca_does_not_come_back wipe_keeps_the_ca_and_the_description \
-  up_after_wipe_keeps_the_package a_log_on_a_read_only_disk_names_the_setting; do
+  up_after_wipe_keeps_the_package each_host_gets_the_package_for_its_processor a_log_on_a_read_only_disk_names_the_setting; do
   $step
   echo "$step: ok at $SECONDS s"
 done

@@ -12,8 +12,9 @@ use super::{
     facts::Data,
     fleet::{Fleet, REPORT_EVERY, fail_with},
     folder::{CERTIFICATES, Trial},
-    package::{NEEDRESTART, Package, UNITS, check_release, digest},
+    package::{Contents, NEEDRESTART, Package, UNITS, check_release, digest},
     plan::{BACKUP_ENV, CA, Files, NODE_TOML, Plan, Role, Step},
+    release,
     spec::{BACKUP_KEY, read_text},
     ssh::request,
 };
@@ -34,8 +35,8 @@ const WITHOUT_DRAIN: &str = "note: `down` and then `roll` needs no drain, but in
 pub(super) struct Work {
     pub plan: Plan,
     package: Package,
-    /// The content of the package. Empty if the kept copy is used and no host needs it.
-    bytes: Vec<u8>,
+    /// Empty if the kept copy is used and no host needs it.
+    contents: Contents,
     files: Vec<Files>,
     rolls: bool,
 }
@@ -110,26 +111,34 @@ impl Work {
             "{} is missing; bring it back or run `fetch`, because the nodes trust only its CA",
             certs.display()
         );
-        let (package, mut bytes) = match (package.map(Package::read).transpose()?, state.package.clone()) {
-            (Some((given, _)), Some(kept)) if is_formed && !rolls && given.digest != kept.digest => {
+
+        let read = |path: &Path| release::read(path, state.package.as_ref().map(|kept| kept.kind));
+        let (package, mut contents) = match (package.map(read).transpose()?, state.package.clone()) {
+            (Some((given, _)), Some(kept)) if is_formed && !rolls && !given.has_all_of(&kept) => {
                 print_message("note: the cluster keeps its package; `roll --package` installs another one");
-                (kept, Vec::new())
+                (kept, Contents::new())
             }
             (Some(given), _) => given,
-            (None, Some(kept)) => (kept, Vec::new()),
-            (None, None) => Package::read(&std::env::current_exe()?)?,
+            (None, Some(kept)) => (kept, Contents::new()),
+            (None, None) => read(&std::env::current_exe()?)?,
         };
+
         let files = all_files(fleet)?;
         let mut plan = fleet.survey.plan(&package, &files, rolls);
         check_further(fleet, &files, &mut plan);
         fail_with("nothing was changed, because checks failed", &plan.faults)?;
-        if bytes.is_empty() && plan.steps.iter().any(|steps| steps.contains(&Step::Upload)) {
+
+        if contents.is_empty() && plan.steps.iter().any(|steps| steps.contains(&Step::Upload)) {
             let path = fleet.folder.package(&package);
-            let (copy, content) = Package::read(&path).context("give the installed package with --package")?;
-            ensure!(copy.digest == package.digest, "{} is damaged; delete it, and give --package", path.display());
-            bytes = content;
+            let (copy, of_copy) = read(&path).context("give the installed package with --package")?;
+            ensure!(copy.has_all_of(&package), "{} is damaged; delete it, and give --package", path.display());
+            contents = of_copy;
         }
-        Ok(Self { plan, package, bytes, files, rolls })
+        Ok(Self { plan, package, contents, files, rolls })
+    }
+
+    fn package_for(&self, fleet: &Fleet, at: usize) -> &Package {
+        fleet.survey.facts[at].as_ref().map_or(&self.package, |facts| self.package.for_processor(&facts.processor))
     }
 
     fn has(&self, at: usize, step: &Step) -> bool {
@@ -139,11 +148,11 @@ impl Work {
     pub(super) fn apply(&mut self, fleet: &mut Fleet) -> anyhow::Result<()> {
         let all = Vec::from_iter(fleet.survey.hosts());
         fleet.each(&all, |at| self.try_out(fleet, at)).context("no node was changed")?;
-        if !self.bytes.is_empty() {
-            fleet.folder.keep_package(&self.package, &self.bytes)?;
+        if !self.contents.is_empty() {
+            fleet.folder.keep_package(&self.package, &self.contents)?;
         }
         let old = fleet.survey.state.package.replace(self.package.clone());
-        if let Some(old) = old.filter(|old| self.rolls && old.digest != self.package.digest) {
+        if let Some(old) = old.filter(|old| self.rolls && !self.package.has_all_of(old)) {
             print_message(&format!("note: the way back is `roll --package {}`", fleet.folder.package(&old).display()));
         }
         backups::keep_files(fleet)?;
@@ -221,7 +230,7 @@ impl Work {
         if !self.plan.steps[at].iter().any(|step| matches!(step, Step::Install | Step::Write(_))) {
             return Ok(());
         }
-        let digest = if self.has(at, &Step::Install) { self.package.digest.as_str() } else { "" };
+        let digest = if self.has(at, &Step::Install) { self.package_for(fleet, at).digest.as_str() } else { "" };
         let version = fleet.call(at, &["check", digest, &self.files[at][NODE_TOML]])?;
         let version = version.lines().last().unwrap_or_default();
         check_release(version, fleet.survey.status.feature_level)?;
@@ -240,7 +249,8 @@ impl Work {
 
     fn step(&self, fleet: &Fleet, at: usize, step: &Step) -> anyhow::Result<()> {
         fleet.say(at, step);
-        let (digest, revision) = (self.package.digest.as_str(), self.revision(fleet, at));
+        let digest = self.package_for(fleet, at).digest.as_str();
+        let revision = self.revision(fleet, at);
         let words: Vec<&str> = match step {
             Step::Upload => return self.upload(fleet, at),
             Step::Install => {
@@ -265,20 +275,19 @@ impl Work {
 
     fn revision(&self, fleet: &Fleet, at: usize) -> String {
         let kept = fleet.survey.facts[at].as_ref().ok().filter(|_| !self.has(at, &Step::Install));
-        fleet.survey.revision(at, kept.map_or(&self.package.digest, |facts| &facts.installed))
+        let package = self.package_for(fleet, at);
+        fleet.survey.revision(at, kept.map_or(&package.digest, |facts| &facts.installed))
     }
 
     fn upload(&self, fleet: &Fleet, at: usize) -> anyhow::Result<()> {
+        let package = self.package_for(fleet, at);
+        let bytes = &self.contents[&package.digest];
+
         let (mut session, mut reported) = (fleet.session(at)?.lock(), Instant::now());
-        session.send(&request(&[
-            "upload",
-            &self.package.digest,
-            self.package.kind.name(),
-            &self.bytes.len().to_string(),
-        ])?)?;
-        for (sent, chunk) in self.bytes.chunks(1 << 20).enumerate() {
+        session.send(&request(&["upload", &package.digest, package.kind.name(), &bytes.len().to_string()])?)?;
+        for (sent, chunk) in bytes.chunks(1 << 20).enumerate() {
             if reported.elapsed() >= REPORT_EVERY {
-                fleet.say(at, format!("uploaded {sent} of {} MiB", self.bytes.len() >> 20));
+                fleet.say(at, format!("uploaded {sent} of {} MiB", bytes.len() >> 20));
                 reported = Instant::now();
             }
             session.send(chunk)?;

@@ -21,7 +21,7 @@ pub(super) struct Description {
     /// TOML file with hosts, zones, settings and backups, such as deploy/hosts.example.toml
     #[arg(long)]
     file: Option<PathBuf>,
-    /// Binary, .tar.gz or .deb to install [default: that of the cluster, at first this program]
+    /// Folder of a release, binary, .tar.gz or .deb to install [default: that of the cluster, at first this program]
     #[arg(long, value_name = "FILE")]
     pub package: Option<PathBuf>,
     /// Replicas of each partition in a new cluster [default: 3]

@@ -5,12 +5,14 @@
 //! | `hosts.json` | the [`State`]. `deploy/cluster.sh` tells by it that the cluster is not a local one |
 //! | `certs/` | the folder of `meridian cert`, with the key of the CA |
 //! | `package-DIGEST` | a copy of the installed package, for hosts that are added later |
+//! | `release-DIGEST/` | the same for several processors, as a [release](super::release) |
 //! | `backup.key-DIGEST`, `backup.env-DIGEST` | copies of the `key_file` and the `env_file` of the backups |
 //! | `certs.old-NUMBER/` | certificates that `fetch` has replaced |
 //! | `lock` | locked while a command changes the cluster |
 
 use super::{
-    package::{Package, digest},
+    package::{Contents, Package, digest},
+    release,
     spec::{Backup, Spec},
 };
 use crate::files::output_file::OutputFile;
@@ -125,7 +127,11 @@ impl Folder {
     }
 
     pub(super) fn package(&self, package: &Package) -> PathBuf {
-        self.path.join(format!("package-{}", package.digest))
+        if package.others.is_empty() {
+            return self.path.join(format!("package-{}", package.digest));
+        }
+        let digests = String::from_iter(package.all().map(|one| one.digest.as_str()));
+        self.path.join(format!("release-{}", digest(digests)))
     }
 
     pub(super) fn load(&self) -> anyhow::Result<Option<State>> {
@@ -147,13 +153,30 @@ impl Folder {
         written.with_context(|| format!("cannot write {}", path.display()))
     }
 
-    pub(super) fn keep_package(&self, package: &Package, bytes: &[u8]) -> anyhow::Result<()> {
-        let (path, partial) = (self.package(package), self.path.join("package.partial"));
+    pub(super) fn keep_package(&self, package: &Package, contents: &Contents) -> anyhow::Result<()> {
+        let path = self.package(package);
+        if package.others.is_empty() {
+            return self.keep_file(&path, &contents[&package.digest]);
+        }
+
+        fs::create_dir_all(&path).with_context(|| format!("cannot create {}", path.display()))?;
+        let mut sums = Vec::new();
+        for one in package.all() {
+            let name =
+                format!("meridian{}", release::name_ending(one.kind, one.processor.as_deref().unwrap_or_default()));
+            self.keep_file(&path.join(&name), &contents[&one.digest])?;
+            writeln!(sums, "{}  {name}", one.digest)?;
+        }
+        self.keep_file(&path.join(release::SUMS), &sums)
+    }
+
+    fn keep_file(&self, path: &Path, bytes: &[u8]) -> anyhow::Result<()> {
+        let partial = self.path.join("package.partial");
         if path.exists() {
             return Ok(());
         }
         let written = File::create(&partial).and_then(|mut file| file.write_all(bytes).and_then(|()| file.sync_all()));
-        written.and_then(|()| fs::rename(partial, &path)).with_context(|| format!("cannot write {}", path.display()))
+        written.and_then(|()| fs::rename(partial, path)).with_context(|| format!("cannot write {}", path.display()))
     }
 
     /// The copy of a file for backups. Each content has its own name, because older backups need the older key.

@@ -59,7 +59,12 @@ fn differences(fleet: &Fleet, spec: &Spec, may_be_rolling: bool) -> anyhow::Resu
         facts.written(NODE_TOML).is_some_and(|file| !known.contains(file))
     });
     compare("another package", &|_, facts| {
-        !facts.installed.is_empty() && fleet.saved.package.as_ref().is_some_and(|ours| ours.digest != facts.installed)
+        !facts.installed.is_empty()
+            && fleet
+                .saved
+                .package
+                .as_ref()
+                .is_some_and(|ours| ours.for_processor(&facts.processor).digest != facts.installed)
     });
     for (at, facts) in members {
         let is_scheduled = spec.backup_on(at).is_some();

@@ -27,6 +27,7 @@ mod patience;
 mod plan;
 #[cfg(test)]
 mod plan_tests;
+mod release;
 mod report;
 mod spec;
 mod ssh;

@@ -3,7 +3,7 @@
 use anyhow::{Context as _, bail};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
-use std::path::Path;
+use std::{collections::BTreeMap, path::Path};
 
 /// Names and texts of the units. A Debian package brings its own.
 pub(super) const UNITS: [[&str; 2]; 6] = [
@@ -19,7 +19,7 @@ pub(super) const UNITS: [[&str; 2]; 6] = [
 pub(super) const NEEDRESTART: &str = include_str!("../../../../deploy/systemd/needrestart.conf");
 
 /// Each processor as `uname -m`, Debian and ELF name it.
-const PROCESSORS: [(&str, &str, u8); 3] =
+pub(super) const PROCESSORS: [(&str, &str, u8); 3] =
     [("x86_64", "amd64", 62), ("aarch64", "arm64", 183), ("riscv64", "riscv64", 243)];
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -47,7 +47,13 @@ pub(super) struct Package {
     pub digest: String,
     /// Not known for a package that was renamed. In any case, each host runs the program before it installs it.
     pub processor: Option<String>,
+    /// The packages of the same release for further processors.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub others: Vec<Self>,
 }
+
+/// The bytes of packages, by their digests.
+pub(super) type Contents = BTreeMap<String, Vec<u8>>;
 
 /// The hash that `sha256sum` prints.
 pub(super) fn digest(bytes: impl AsRef<[u8]>) -> String {
@@ -66,21 +72,40 @@ impl Package {
             [0x1f, 0x8b, ..] => Kind::Archive,
             _ if bytes.starts_with(b"!<arch>\ndebian") => Kind::Debian,
             _ => bail!(
-                "{name} is no Linux binary, .tar.gz or .deb; give --package a file that deploy/package.sh has made"
+                "{name} is no Linux binary, .tar.gz or .deb; give --package the folder of a release, or one of its files"
             ),
         };
         let processor = PROCESSORS.iter().find(|(uname, debian, elf)| match kind {
             Kind::Binary => bytes.get(18..20) == Some(&[*elf, 0]),
             Kind::Archive | Kind::Debian => name.contains(uname) || name.contains(debian),
         });
-        Ok(Self { kind, digest: digest(bytes), processor: processor.map(|(uname, ..)| (*uname).to_owned()) })
+        Ok(Self {
+            kind,
+            digest: digest(bytes),
+            processor: processor.map(|(uname, ..)| (*uname).to_owned()),
+            others: Vec::new(),
+        })
+    }
+
+    /// This package and the others.
+    pub(super) fn all(&self) -> impl Iterator<Item = &Self> {
+        std::iter::once(self).chain(&self.others)
+    }
+
+    /// The package for a host. If none fits, this is the first one, which the plan refuses.
+    pub(super) fn for_processor(&self, processor: &str) -> &Self {
+        self.others.iter().find(|other| other.processor.as_deref() == Some(processor)).unwrap_or(self)
+    }
+
+    pub(super) fn has_all_of(&self, other: &Self) -> bool {
+        other.all().all(|wanted| self.all().any(|own| own.digest == wanted.digest))
     }
 }
 
 /// Refuses a program that cannot run in a cluster with this feature level. `version` is the output of `meridian version`.
 pub(super) fn check_release(version: &str, feature_level: u32) -> anyhow::Result<()> {
     let release = version.strip_prefix("meridian ").context("the package is not Meridian")?;
-    let levels = [("0.1.", 1), ("0.2.", 2), ("0.3.", 3), ("0.4.", 4), ("0.5.", 5)];
+    let levels = [("0.1.", 1), ("0.2.", 2), ("0.3.", 3), ("0.4.", 4), ("0.5.", 5), ("0.6.", 6)];
     if levels.iter().any(|(prefix, level)| release.starts_with(prefix) && *level < feature_level) {
         bail!("there is no way back to {release}, because the cluster has feature level {feature_level}");
     }
@@ -104,7 +129,11 @@ mod tests {
     #[test]
     fn a_finished_upgrade_has_no_way_back() {
         assert!(check_release("meridian 0.3.0+07e1", 3).is_ok() && check_release("meridian 0.30.0", 4).is_ok());
-        assert!(check_release("meridian 0.5.0", 5).is_ok() && check_release("meridian 0.5.0", 6).is_err());
+        let own: u32 = env!("CARGO_PKG_VERSION_MINOR").parse().unwrap();
+        for level in 1..own {
+            let version = format!("meridian 0.{level}.0");
+            assert!(check_release(&version, level).is_ok() && check_release(&version, level + 1).is_err(), "{version}");
+        }
         assert!(check_release("meridian 0.3.0+07e1", 4).is_err() && check_release("", 0).is_err());
     }
 }

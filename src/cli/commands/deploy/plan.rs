@@ -204,6 +204,7 @@ impl Survey {
             match (role, &self.facts[at]) {
                 (Role::New, _) if rolls => plan.faults.push(format!("{name}: it has not joined yet; run `up` first")),
                 (Role::New | Role::Member(_), Ok(facts)) => {
+                    let package = package.for_processor(&facts.processor);
                     let named = |text: String| format!("{name}: {text}");
                     plan.faults.extend(self.obstacles(at, facts, package, &files[at]).into_iter().map(named));
                     // A member with a full disk must still be able to start.

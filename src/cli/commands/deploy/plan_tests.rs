@@ -14,7 +14,8 @@ fn files(survey: &Survey, at: usize) -> Files {
 }
 
 fn plan(survey: &Survey, package: &str, rolls: bool) -> Plan {
-    let package = Package { kind: Kind::Binary, digest: package.into(), processor: Some("x86_64".into()) };
+    let package =
+        Package { kind: Kind::Binary, digest: package.into(), processor: Some("x86_64".into()), others: Vec::new() };
     survey.plan(&package, &Vec::from_iter(survey.hosts().map(|at| files(survey, at))), rolls)
 }
 
@@ -201,4 +202,21 @@ fn backups_move_to_their_host_and_those_set_up_by_hand_stay() {
     }
     host(&mut survey, 2).by_hand.push(BACKUP_ENV.into());
     assert_eq!(up(&survey).steps, [vec![Step::Backups(backup.units())], vec![Step::Backups(vec![])], vec![]]);
+}
+
+#[test]
+fn a_host_is_compared_with_the_package_for_its_processor() {
+    let of = |digest: &str, processor: &str, others| Package {
+        kind: Kind::Archive,
+        digest: digest.into(),
+        processor: Some(processor.into()),
+        others,
+    };
+    let mut survey = running();
+    host(&mut survey, 1).processor = "aarch64".into();
+    let files = Vec::from_iter(survey.hosts().map(|at| files(&survey, at)));
+
+    let plan = survey.plan(&of("old", "x86_64", vec![of("arm", "aarch64", Vec::new())]), &files, true);
+    assert!(plan.faults.is_empty(), "{:?}", plan.faults);
+    assert_eq!(Vec::from_iter(plan.steps.iter().map(|steps| steps.contains(&Step::Upload))), [false, true, false]);
 }

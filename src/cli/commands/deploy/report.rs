@@ -116,7 +116,8 @@ pub(super) fn status(survey: &Survey, output: &mut Output) -> Result<(), Failure
         let (name, node, address) = (host.name(), survey.node(at), host.endpoint(state.spec.port()));
         let (facts, condition) = (facts[at].as_ref().ok(), state_of(survey, at));
         let release = facts.map_or("", |facts| &facts.release);
-        let revision = state.package.as_ref().map(|package| survey.revision(at, &package.digest));
+        let package = state.package.as_ref().zip(facts).map(|(all, facts)| all.for_processor(&facts.processor));
+        let revision = package.map(|package| survey.revision(at, &package.digest));
         let needs_roll = facts.is_some_and(|facts| facts.runs && Some(&facts.started) != revision.as_ref());
         warnings
             .extend(needs_roll.then(|| format!("{name}: the node keeps its old settings and program until `roll`")));
