@@ -19,6 +19,7 @@ mod forced_stop;
 mod help;
 pub mod kept;
 pub mod names;
+mod open_files;
 pub mod options;
 pub mod output;
 pub mod past;
@@ -126,6 +127,12 @@ pub fn main(manual: &'static [commands::docs::Page]) -> ExitCode {
             print_message(&format!("warning: {warning}"));
         }
     }
+
+    // These can run a user's command, which keeps the user's limit: `select` fails with high descriptors.
+    if !matches!(cli.command, Command::Lock(_) | Command::Lease(_) | Command::Shell(_)) {
+        meridian_env::os::raise_open_files_limit();
+    }
+
     #[cfg(debug_assertions)]
     if let Err(error) = meridian_base::plant::set_from_env() {
         print_message(&error.to_string());

@@ -22,7 +22,9 @@
 
 pub mod names;
 pub mod net;
+pub mod os;
 pub mod race;
+#[cfg(unix)]
 pub mod storage;
 mod stripes;
 mod virtual_time;
@@ -63,34 +65,22 @@ pub trait Clock: Send + Sync + 'static {
     fn cpu(&self) -> Duration;
 }
 
-/// The clock that also runs while the machine is suspended. On Linux this is `CLOCK_BOOTTIME`. macOS does not have that
-/// clock, but its `CLOCK_MONOTONIC` runs while the machine sleeps, unlike that of Linux.
-#[cfg(target_os = "linux")]
-const ELAPSED: rustix::time::ClockId = rustix::time::ClockId::Boottime;
-#[cfg(not(target_os = "linux"))]
-const ELAPSED: rustix::time::ClockId = rustix::time::ClockId::Monotonic;
-
-/// The machine's clocks: `CLOCK_REALTIME`, `CLOCK_BOOTTIME` and `CLOCK_PROCESS_CPUTIME_ID`.
+/// The machine's clocks.
 #[derive(Debug, Default, Clone, Copy)]
 pub struct SystemClock;
 
 impl Clock for SystemClock {
     fn wall_ms(&self) -> u64 {
-        let now = rustix::time::clock_gettime(rustix::time::ClockId::Realtime);
-        duration_of(now).as_millis() as u64
+        os::wall_time().as_millis() as u64
     }
 
     fn elapsed(&self) -> Duration {
-        duration_of(rustix::time::clock_gettime(ELAPSED))
+        os::time_with_sleep()
     }
 
     fn cpu(&self) -> Duration {
-        duration_of(rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime))
+        os::cpu_time()
     }
-}
-
-fn duration_of(time: rustix::time::Timespec) -> Duration {
-    Duration::new(time.tv_sec.max(0) as u64, time.tv_nsec.clamp(0, 999_999_999) as u32)
 }
 
 tokio::task_local! {

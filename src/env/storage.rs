@@ -39,11 +39,10 @@ impl StorageFault {
         errno(error).map(Self::of_errno)
     }
 
-    const fn of_errno(errno: Errno) -> Self {
+    fn of_errno(errno: Errno) -> Self {
         match errno {
             Errno::IO | Errno::BADMSG => Self::Damage,
-            #[cfg(target_os = "linux")]
-            Errno::NODATA | Errno::ILSEQ | Errno::UCLEAN => Self::Damage,
+            _ if crate::os::DAMAGE_ERRORS.contains(&errno) => Self::Damage,
 
             Errno::NOSPC | Errno::DQUOT => Self::NoSpace,
 

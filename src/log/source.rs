@@ -3,15 +3,12 @@
 //! The cache can have the right bytes long after the disk has lost them. So scrubs read with `O_DIRECT`. Some file systems
 //! refuse this flag. Others accept it and read the cache: ext4 with `data=journal`, and btrfs for compressed files. There, a scrub
 //! evicts the bytes that it is about to read. It does not do that everywhere, because overwriting a part of an evicted page costs a read.
-//! Systems other than Linux are read as usual.
 
+use meridian_env::os;
 use std::{fs::File, io, os::unix::fs::FileExt, path::Path};
 
 /// Direct reads need an address, an offset and a length that are multiples of the size of a block.
 const ALIGNMENT: usize = 16 << 10;
-/// Linux evicts only the folios that lie wholly within a range. With pages of 4 KiB, this is the largest.
-#[cfg(target_os = "linux")]
-const FOLIO_BYTES_MAX: u64 = 2 << 20;
 
 /// A file that is open for reading.
 #[derive(Debug)]
@@ -34,29 +31,16 @@ impl Source {
     }
 
     pub(crate) fn direct(path: &Path) -> io::Result<Self> {
-        #[cfg(target_os = "linux")]
-        {
-            use std::os::unix::fs::OpenOptionsExt as _;
-            match File::options().read(true).custom_flags(rustix::fs::OFlags::DIRECT.bits().cast_signed()).open(path) {
-                Err(error) if error.kind() == io::ErrorKind::InvalidInput => {}
-                opened => {
-                    let file = opened?;
-                    // Only the cache can serve a read that is not aligned.
-                    let evicts = file.read_at(&mut [0], 1).is_ok();
-                    return Ok(Self { file, is_direct: true, evicts });
-                }
+        let file = match os::open_direct(File::options().read(true), path) {
+            Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
+                return Ok(Self { file: File::open(path)?, is_direct: false, evicts: true });
             }
-        }
-        Ok(Self { file: File::open(path)?, is_direct: false, evicts: true })
-    }
+            opened => opened?,
+        };
 
-    /// Dirty pages stay, but all bytes that a scrub reads were synced.
-    #[cfg(target_os = "linux")]
-    fn evict(&self, offset: u64, length: usize) {
-        let start = offset - offset % FOLIO_BYTES_MAX;
-        let end = (offset + length as u64).next_multiple_of(FOLIO_BYTES_MAX);
-        let _only_advice =
-            rustix::fs::fadvise(&self.file, start, (end - start).try_into().ok(), rustix::fs::Advice::DontNeed);
+        // Only the cache can serve a read that is not aligned.
+        let evicts = file.read_at(&mut [0], 1).is_ok();
+        Ok(Self { file, is_direct: true, evicts })
     }
 
     pub(crate) fn size(&self) -> io::Result<u64> {
@@ -65,8 +49,8 @@ impl Source {
 
     pub(crate) fn read_exact_at(&self, out: &mut [u8], offset: u64) -> io::Result<()> {
         if self.evicts && !out.is_empty() {
-            #[cfg(target_os = "linux")]
-            self.evict(offset, out.len());
+            // Dirty pages stay, but all bytes that a scrub reads were synced.
+            let _only_advice = os::evict(&self.file, Some(offset..offset + out.len() as u64));
         }
         if !self.is_direct || out.is_empty() {
             return self.file.read_exact_at(out, offset);

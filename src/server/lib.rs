@@ -409,7 +409,7 @@ async fn start_process(
     let etcd = reserve_for_etcd(&mut config)?;
     let scope = Scope::random();
     let process = Arc::new(Process {
-        budgets: config.budgets.for_machine(process::memory::machine_bytes(Path::new("/"))),
+        budgets: config.budgets.for_machine(meridian_env::os::memory_limit::machine_bytes(Path::new("/"))),
         names: Arc::new(process::names::Names::open(data.as_ref())),
         data,
         control,

@@ -8,7 +8,7 @@ use super::{
     text,
 };
 use meridian_env::Clock;
-use std::{fs, os::unix::fs::PermissionsExt as _, path::Path, sync::Arc, time::Duration};
+use std::{fs, path::Path, sync::Arc, time::Duration};
 use tokio_rustls::{
     TlsAcceptor, TlsConnector,
     rustls::{
@@ -45,8 +45,8 @@ impl PemFile {
     /// Kubernetes and systemd give keys to a service that way.
     fn read_key(path: &Path) -> Result<Self, String> {
         let file = Self::read(path)?;
-        let mode = fs::metadata(path).map_err(|error| format!("{}: {error}", path.display()))?.permissions().mode();
-        if mode & 0o007 != 0 {
+        let metadata = fs::metadata(path).map_err(|error| format!("{}: {error}", path.display()))?;
+        if meridian_env::os::is_open_to_all(&metadata) == Some(true) {
             return Err(format!("every user of this machine can read {0}: run `chmod o-rwx {0}`", file.path));
         }
         Ok(file)

@@ -61,7 +61,8 @@ fn run(cluster: &Cluster, example: &Example, dir: &Path) -> (i32, String) {
 }
 
 #[test]
-#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux, for timeout")]
+#[cfg_attr(all(target_os = "linux", not(feature = "slow-tests")), ignore = "slow")]
 fn the_examples_of_the_documents_run_from_top_to_bottom_on_dev() {
     for page in PAGES {
         let cluster = Cluster::start();
@@ -87,6 +88,7 @@ fn bash_completes_commands() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux, for /dev/full")]
 fn dev_goes_on_if_its_output_cannot_be_written() {
     let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
     let child = Command::new(env!("CARGO_BIN_EXE_meridian"))
@@ -132,6 +134,7 @@ fn bench_leaves_nothing_behind_unless_it_is_given_a_keyspace() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux, for timeout")]
 fn bash_completes_keyspaces_and_consistency_levels() {
     let cluster = Cluster::start();
     cluster.ok("keyspace create orders");
@@ -151,4 +154,31 @@ fn bash_completes_keyspaces_and_consistency_levels() {
         let script = cluster.ok(&format!("completions {shell}"));
         assert!(script.contains("(meridian keyspace list") && !script.contains("ALL_KEYSPACES"), "{shell}");
     }
+}
+
+/// The program, after a shell has run `ulimit` with these options.
+fn with_ulimit(options: &str) -> Command {
+    let mut command = Command::new("sh");
+    command.args(["-c", &format!("ulimit {options} && exec \"$@\""), "sh", env!("CARGO_BIN_EXE_meridian")]);
+    command
+}
+
+#[test]
+fn dev_raises_its_limit_of_open_files_and_a_command_under_a_lock_keeps_it() {
+    let mut dev = with_ulimit("-Sn 32");
+    dev.args(["-o", "json", "dev", "--base-port=0"]);
+    let (_running, mut lines) = super::etcd::Running::start(dev);
+    let greeting: serde_json::Value = serde_json::from_str(&lines.next().unwrap()).unwrap();
+
+    let endpoint = greeting["endpoints"][0].as_str().unwrap();
+    let lock = ["lock", "job", "--endpoints", endpoint, "--deadline=60s", "--", "sh", "-c", "ulimit -Sn"];
+    let output = with_ulimit("-Sn 256").args(lock).output().unwrap();
+    assert_eq!(output.stdout, b"256\n", "{output:?}");
+}
+
+#[test]
+fn dev_names_a_limit_of_open_files_that_it_cannot_raise() {
+    let output =
+        with_ulimit("-n 256").args(["dev", "--nodes=9", "--base-port=0", "--data=/dev/null/data"]).output().unwrap();
+    assert!(String::from_utf8_lossy(&output.stderr).contains("allows only 256 open files"), "{output:?}");
 }

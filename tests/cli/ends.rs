@@ -12,8 +12,14 @@ fn rows_keep_their_end_in_a_dump_and_those_that_have_ended_do_not_come_back() {
     cluster.ok("kv put session anna --ttl 1h");
     cluster.ok("kv put stays 1");
     // The dump is made while the service runs, so its row is in there.
-    let dump = format!("{} kv dump {}", env!("CARGO_BIN_EXE_meridian"), at("rows.jsonl"));
-    cluster.ok(&format!("lease run --ttl 10s --put web/1=10.0.0.1:80 -- {dump}"));
+    let dump = [env!("CARGO_BIN_EXE_meridian"), "kv", "dump", &at("rows.jsonl")];
+    let output = cluster
+        .command()
+        .args("lease run --ttl 10s --put web/1=10.0.0.1:80 --".split(' '))
+        .args(dump)
+        .output()
+        .unwrap();
+    assert!(output.status.success(), "{output:?}");
     let dumped = fs::read_to_string(at("rows.jsonl")).unwrap();
     assert_eq!(
         (dumped.matches("\"expires\":\"20").count(), dumped.matches("\"lease\":\"").count()),

@@ -14,9 +14,10 @@ fn rows_end_after_their_time_to_live_and_with_their_command() {
     assert!(cluster.json("kv get later")["expires_unix_ms"].as_u64().is_some());
 
     // The command reads its own row, and its exit code is that of `lease run`.
-    let get = format!("{} kv get web/1 -o plain", env!("CARGO_BIN_EXE_meridian"));
-    let run = format!("lease run --ttl 10s --put web/1=10.0.0.1:80 -- {get}");
-    assert_eq!(cluster.ok(&run), "10.0.0.1:80\n");
+    let get = [env!("CARGO_BIN_EXE_meridian"), "kv", "get", "web/1", "-o", "plain"];
+    let output =
+        cluster.command().args("lease run --ttl 10s --put web/1=10.0.0.1:80 --".split(' ')).args(get).output().unwrap();
+    assert!(output.status.success() && output.stdout == b"10.0.0.1:80\n", "{output:?}");
     wait_until("the row ends with the command", || cluster.code("kv get web/1").0 == 3);
     let seven = cluster.run(&["lease", "run", "--put", "a=b", "--", "sh", "-c", "exit 7"]);
     assert_eq!((seven.status.code(), seven.stderr.as_slice()), (Some(7), &b""[..]));

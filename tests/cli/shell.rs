@@ -108,7 +108,8 @@ impl Terminal {
         let mut child = Command::new("script")
             .args(["--quiet", "--flush", "--return", "--command"])
             // Without `exec`, Ctrl-C also ends the `sh` in between, whose exit code would be 130.
-            .arg(format!("exec {} {command}", env!("CARGO_BIN_EXE_meridian")))
+            .arg(format!("exec \"$PROGRAM\" {command}"))
+            .env("PROGRAM", env!("CARGO_BIN_EXE_meridian"))
             .arg("/dev/null")
             .env("MERIDIAN_ENDPOINTS", endpoints)
             .env("XDG_STATE_HOME", state)

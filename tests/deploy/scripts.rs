@@ -182,25 +182,6 @@ fn invalid_settings_exit_with_the_code_after_which_systemd_does_not_restart() {
     assert_eq!(ended.status.code(), Some(2));
 }
 
-/// Names that exist on Linux only. CI does not compile for other systems, so a test searches the source for them.
-const LINUX_ONLY: &[&str] = &["Boottime", "disable_transparent_huge_pages", "std::os::linux"];
-
-#[test]
-fn linux_only_calls_are_compiled_on_linux_only() {
-    let mut found = 0;
-    for path in ["src/env/lib.rs", "src/main.rs"] {
-        let text = read(path);
-        let lines: Vec<&str> = text.lines().filter(|line| !line.trim_start().starts_with("//")).collect();
-        for (number, line) in lines.iter().enumerate() {
-            if LINUX_ONLY.iter().any(|call| line.contains(call)) {
-                assert_eq!(lines[number - 1].trim(), "#[cfg(target_os = \"linux\")]", "{path}: {line}");
-                found += 1;
-            }
-        }
-    }
-    assert_eq!(found, 2);
-}
-
 #[test]
 fn old_releases_are_built_only_once() {
     let cache = tempfile::tempdir().unwrap();
@@ -321,6 +302,7 @@ fn becomes_ready(listener: &TcpListener, next: Option<&str>) -> bool {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux, for /proc")]
 fn the_cluster_script_may_be_repeated_and_touches_only_its_own_processes() {
     let dir = tempfile::tempdir().unwrap();
     let script = Script::new(dir.path());
@@ -388,6 +370,7 @@ fn the_cluster_script_may_be_repeated_and_touches_only_its_own_processes() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux, for /proc")]
 fn the_cluster_script_goes_on_without_removed_nodes() {
     let dir = tempfile::tempdir().unwrap();
     let script = Script::new(dir.path());

@@ -88,6 +88,7 @@ pub(crate) async fn start_dev(config: DevConfig) -> DevCluster {
     assert_ne!(VirtualTime::is_on(), is_named_real, "a test calls `virtual_time`, or stands in a module `real_clock`");
     assert!(is_named_real || config.data.is_none(), "virtual time does not wait for a log on disk");
     install_logs(&std::env::var("RUST_LOG").unwrap_or_else(|_| "error".to_owned()), LogFormat::Text);
+    meridian_env::os::raise_open_files_limit();
     DevCluster::start(config).await.unwrap()
 }
 

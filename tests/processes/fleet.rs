@@ -318,9 +318,7 @@ fn show(log: &Path) {
 
 /// Whether programs that the tests start ignore SIGHUP, because the tests were started with `nohup`.
 pub(crate) fn ignores_hangup() -> bool {
-    let status = fs::read_to_string("/proc/self/status").unwrap();
-    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:")).unwrap();
-    u64::from_str_radix(mask.trim(), 16).unwrap() & 1 == 1
+    meridian_env::os::may_ignore_hangup()
 }
 
 /// Waits until a child has ended. Kills it if that takes too long.

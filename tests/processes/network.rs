@@ -260,7 +260,8 @@ fn files(folder: &Path) -> Vec<(PathBuf, Vec<u8>)> {
 
 /// Uses a token for everything, with the most detailed logs, and looks for it afterwards.
 #[tokio::test]
-#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux, for /proc")]
+#[cfg_attr(all(target_os = "linux", not(feature = "slow-tests")), ignore = "slow")]
 async fn tokens_keys_and_values_do_not_leak() {
     const KEY: &str = "marked-key";
     const VALUE: &str = "marked-value";

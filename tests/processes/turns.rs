@@ -28,6 +28,9 @@ pub(crate) type Turn = SemaphorePermit<'static>;
 
 /// Waits until this part of the machine is free.
 pub(crate) async fn take(share: Share) -> Turn {
+    // All tests share the descriptors of this process.
+    meridian_env::os::raise_open_files_limit();
+
     let permits = match share {
         Share::HalfCore => 1,
         Share::Core => CLUSTERS_PER_CORE,

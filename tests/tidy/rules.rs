@@ -19,6 +19,7 @@ pub(crate) const RULES: &[(&str, Rule)] = &[
     ("wire types stay at the border", wire_types),
     ("one place spawns", spawning),
     ("one place reads clocks", clocks),
+    ("one place knows the system", systems),
     ("nodes run no commands", commands),
     ("nodes fetch no URLs", urls),
     ("metrics name no data", labels),
@@ -168,6 +169,26 @@ fn clocks(file: &File<'_>) -> Vec<String> {
     })
 }
 
+/// Only `env/os` tells systems apart. Nodes run on any Unix, and the client's layers also on Windows.
+fn systems(file: &File<'_>) -> Vec<String> {
+    const OF_LINUX: [&str; 4] = ["target_os", "\"/proc", "\"/sys/", "std::os::linux"];
+    const CLIENT_LAYERS: [&str; 6] = ["base/", "client/", "env/", "placement/", "proto/", "tls/"];
+    if file.path.starts_with("env/os/") || is_test_file(file) {
+        return Vec::new();
+    }
+
+    let product = file.text.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default();
+    let lines = product.lines().zip(1..).filter(|(line, _)| OF_LINUX.iter().any(|word| line.contains(word)));
+    let mut faults: Vec<_> = lines.map(|(_, line)| format!("src/{}:{line}: move this to env/os", file.path)).collect();
+
+    // `env::storage` is compiled only for Unix.
+    if CLIENT_LAYERS.iter().any(|layer| file.path.starts_with(layer)) && file.path != "env/storage.rs" {
+        let is_of_unix = |path: &str| begins_with(path, "std::os") || begins_with(path, "rustix");
+        faults.extend(faults_at(file, |path| is_of_unix(path).then(|| "Windows lacks it; use env::os".to_owned())));
+    }
+    faults
+}
+
 /// A node runs no program, so nobody who can send it something can make it run one. The drill runs nodes,
 /// `meridian deploy` runs ssh, and `meridian lock` runs the command of the user who has called it. A test cluster runs
 /// `meridian dev`.
@@ -306,6 +327,13 @@ fn reading_clocks_can_fail() {
     assert_eq!(planted(clocks, "node/mod.rs", "use std::{sync::Arc, time::{Duration, Instant}};"), 1);
     assert_eq!(planted(clocks, "cli/bench.rs", "let now = std::time::SystemTime::now();"), 1);
     assert_eq!(planted(clocks, "node/mod.rs", "use tokio::time::Instant; use std::time::Duration;"), 0);
+}
+
+#[test]
+fn the_system_can_leak() {
+    let of_linux = "#[cfg(target_os = \"linux\")]\nread(\"/proc/stat\");";
+    assert_eq!(["node/mod.rs", "env/os/linux.rs"].map(|path| planted(systems, path, of_linux)), [2, 0]);
+    assert_eq!(["tls/files.rs", "log/mod.rs"].map(|path| planted(systems, path, "use std::os::fd::RawFd;")), [1, 0]);
 }
 
 #[test]

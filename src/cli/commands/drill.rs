@@ -36,6 +36,8 @@ use tokio::{
 
 /// Time between two updates of the progress line.
 const DRAW_EVERY: Duration = Duration::from_millis(200);
+/// Descriptors for the connections of the default workloads.
+const FILES_OF_WORKLOADS: u64 = 200;
 /// Violations that are printed for one verdict. The report has more.
 const VIOLATIONS_SHOWN: usize = 3;
 
@@ -201,6 +203,7 @@ const fn read_mode(level: &Level) -> ReadMode {
 /// When the cluster broke a promise, or the drill could not find out.
 pub async fn run(args: Drill, options: &Options, output: &mut Output) -> Result<(), Failure> {
     telemetry::install_logs("error", telemetry::LogFormat::Text);
+    crate::open_files::warn_if_few(args.nodes.into(), FILES_OF_WORKLOADS);
     match args.hours {
         Some(hours) => soak(&args, options, hours, output).await,
         None => {

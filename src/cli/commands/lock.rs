@@ -202,8 +202,8 @@ fn with_advice(error: Error) -> Error {
 }
 
 fn host_name() -> String {
-    let name = std::env::var("HOSTNAME").or_else(|_| std::fs::read_to_string("/proc/sys/kernel/hostname"));
-    name.map_or_else(|_| "unknown host".to_owned(), |name| name.trim().to_owned())
+    let name = std::env::var("HOSTNAME").ok().or_else(meridian_env::os::host_name);
+    name.map_or_else(|| "unknown host".to_owned(), |name| name.trim().to_owned())
 }
 
 #[cfg(test)]

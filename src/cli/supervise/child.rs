@@ -83,9 +83,7 @@ pub(crate) fn kept_for_this_process() -> OsString {
 
 /// This program, also if its file was replaced meanwhile.
 fn program() -> anyhow::Result<PathBuf> {
-    let file = std::env::current_exe()
-        .context("mount /proc: without it, the processes of a command cannot be found and stopped")?;
-    Ok(if cfg!(target_os = "linux") { "/proc/self/exe".into() } else { file })
+    meridian_env::os::own_program().context("the processes of a command cannot be found and stopped")
 }
 
 /// Whether the terminal has sent this signal, to the command as well. The command is in the same process group as this

@@ -7,6 +7,7 @@
 //! * all children are waited for here, so that none of their ids can belong to another process yet;
 //! * this process has no children if and only if it has no descendants (on Linux).
 
+use meridian_env::os;
 use rustix::{
     io::Errno,
     process::{Pid, Signal, WaitOptions, WaitStatus, getpid, kill_process, wait},
@@ -33,7 +34,7 @@ pub(crate) struct Family {
 impl Family {
     /// Begins to adopt descendants.
     pub(crate) fn new() -> io::Result<Self> {
-        adopt(true)?;
+        os::adopt_descendants(true)?;
         Ok(Self { ended: signal(SignalKind::child())?, known: None })
     }
 
@@ -97,24 +98,13 @@ impl Family {
 
 impl Drop for Family {
     fn drop(&mut self) {
-        let _refused = adopt(false);
+        let _refused = os::adopt_descendants(false);
     }
 }
 
-/// Sets whether descendants become children of this process when their parents have ended.
-#[cfg(target_os = "linux")]
-fn adopt(adopts: bool) -> io::Result<()> {
-    Ok(rustix::process::set_child_subreaper(adopts.then(getpid))?)
-}
-
-/// Other systems cannot do that.
-#[cfg(not(target_os = "linux"))]
-fn adopt(_adopts: bool) -> io::Result<()> {
-    Ok(())
-}
-
 fn send_all(known: Option<Pid>, signal: Signal) {
-    let listed = descendants(getpid().as_raw_nonzero().get(), &processes());
+    // Without a list, only the known child gets the signal. `Family::end` tries again, and reports the children that are left.
+    let listed = descendants(getpid().as_raw_nonzero().get(), &os::processes().unwrap_or_default());
     let others = listed.into_iter().filter_map(Pid::from_raw).filter(|pid| Some(*pid) != known);
     for pid in known.into_iter().chain(others) {
         // It may have ended just now.
@@ -135,38 +125,6 @@ fn descendants(of: i32, processes: &BTreeMap<i32, i32>) -> Vec<i32> {
     found.split_off(1)
 }
 
-/// All processes that this user sees, with their parents.
-#[cfg(target_os = "linux")]
-fn processes() -> BTreeMap<i32, i32> {
-    let Ok(folders) = std::fs::read_dir("/proc") else { return BTreeMap::new() };
-    let process = |folder: io::Result<std::fs::DirEntry>| {
-        let folder = folder.ok()?;
-        let pid = folder.file_name().to_str()?.parse().ok()?;
-        // Linux keeps 15 bytes of a program's name, even if that splits a letter.
-        let stat = std::fs::read(folder.path().join("stat")).ok()?;
-        Some((pid, parent_of(&String::from_utf8_lossy(&stat))?))
-    };
-    folders.filter_map(process).collect()
-}
-
-/// The same by a command, because there is no common interface.
-#[cfg(not(target_os = "linux"))]
-fn processes() -> BTreeMap<i32, i32> {
-    let listed = std::process::Command::new("ps").args(["-A", "-o", "pid=,ppid="]).output();
-    let listed = listed.map(|listed| String::from_utf8_lossy(&listed.stdout).into_owned()).unwrap_or_default();
-    let process = |line: &str| {
-        let (pid, parent) = line.trim().split_once(' ')?;
-        Some((pid.parse().ok()?, parent.trim().parse().ok()?))
-    };
-    listed.lines().filter_map(process).collect()
-}
-
-/// The parent in a `/proc/PID/stat`. The second field is the name of the program, which can have blanks and parentheses.
-#[cfg(any(target_os = "linux", test))]
-fn parent_of(stat: &str) -> Option<i32> {
-    stat.rsplit_once(')')?.1.split_whitespace().nth(1)?.parse().ok()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -178,11 +136,5 @@ mod tests {
         assert!(descendants(3, &processes).is_empty());
         // The list is not made at one moment. Ids that were used again can make a circle.
         assert_eq!(descendants(1, &BTreeMap::from([(1, 2), (2, 1)])), [2]);
-    }
-
-    #[test]
-    fn the_name_of_a_program_does_not_hide_its_parent() {
-        assert_eq!(parent_of("42 (a) S 7 (b) S 17 42 17 0 -1"), Some(17));
-        assert_eq!(parent_of("42 (sh"), None);
     }
 }

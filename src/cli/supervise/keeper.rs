@@ -66,9 +66,7 @@ enum End {
 impl Keeper {
     /// A keeper for the process with this id.
     pub(crate) fn new(parent: i32, options: &Options) -> Result<Self, Failure> {
-        // Tools like `killall` and `top` show this name.
-        #[cfg(target_os = "linux")]
-        rustix::thread::set_name(c"lock-keeper").map_err(std::io::Error::from)?;
+        meridian_env::os::name_process(c"lock-keeper");
         let (signals, family) = (Signals::listen(options)?, Family::new()?);
         Ok(Self { parent: Pid::from_raw(parent), group: getpgrp(), signals, family })
     }

@@ -11,7 +11,6 @@ pub use pipe::Pipe;
 use std::{
     io::{self, IoSlice},
     net::SocketAddr,
-    os::fd::{AsRawFd as _, RawFd},
     pin::Pin,
     task::{Context, Poll},
 };
@@ -78,9 +77,9 @@ impl Stream {
 
     /// The file descriptor. A pipe has none.
     #[must_use]
-    pub fn descriptor(&self) -> Option<RawFd> {
+    pub fn descriptor(&self) -> Option<i32> {
         match self {
-            Self::Tcp(stream) => Some(stream.as_raw_fd()),
+            Self::Tcp(stream) => crate::os::descriptor(stream),
             Self::Memory(_) => None,
         }
     }

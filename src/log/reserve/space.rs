@@ -3,6 +3,7 @@
 //! ext4 keeps 5 % of its blocks for root. Other users get blocks only while more than that is free. So once root has used
 //! a part of them, a block that the node frees is lost to it. Such a disk is called *overdrawn* here.
 
+use meridian_env::os::{copies_on_write, sync_file_system};
 use parking_lot::Mutex;
 use std::{
     fs::{self, File},
@@ -99,9 +100,8 @@ impl Space {
         let dir = File::open(&self.dir)?;
         dir.sync_all()?;
         // btrfs frees blocks only when it commits its transaction.
-        #[cfg(target_os = "linux")]
         if self.copies_on_write {
-            rustix::fs::syncfs(&dir)?;
+            sync_file_system(&dir)?;
         }
         self.learned.lock().freed_in_vain = self.blocks()?.available == 0;
         Ok(())
@@ -135,16 +135,4 @@ impl Room {
 
 fn remembered(dir: &Path) -> Option<u64> {
     fs::read_to_string(dir.join(FOR_ROOT_FILE)).ok()?.strip_suffix('\n')?.parse().ok()
-}
-
-#[cfg(target_os = "linux")]
-fn copies_on_write(dir: &Path) -> bool {
-    /// The numbers by which `statfs` names btrfs, ZFS, bcachefs and F2FS.
-    const KINDS: [u32; 4] = [0x9123_683e, 0x2fc1_2fc1, 0xca45_1a4e, 0xf2f5_2010];
-    rustix::fs::statfs(dir).is_ok_and(|found| KINDS.contains(&(found.f_type as u32)))
-}
-
-#[cfg(not(target_os = "linux"))]
-const fn copies_on_write(_dir: &Path) -> bool {
-    true
 }

@@ -146,13 +146,11 @@ fn read_whole(dir: &Path, segment: u64, end: u64) -> io::Result<Vec<u8>> {
     read.map(|()| whole)
 }
 
-/// Syncs the file, and returns whether it begins with `expected` on the disk itself.
-#[cfg(target_os = "linux")]
+/// Syncs the file, and returns whether it begins with `expected` on the disk itself. Never true on a system that cannot evict pages.
 pub(super) fn is_on_disk(path: &Path, expected: &[u8]) -> io::Result<bool> {
-    use rustix::fs::{Mode, OFlags};
     /// Direct reads need an address, an offset and a length that are multiples of the size of a block.
     const STEP_BYTES: usize = 1 << 20;
-    let file = File::from(rustix::fs::open(path, OFlags::RDWR | OFlags::DIRECT | OFlags::CLOEXEC, Mode::empty())?);
+    let file = meridian_env::os::open_direct(File::options().read(true).write(true), path)?;
     file.sync_all()?;
     let mut memory = vec![0; 2 * STEP_BYTES];
     let skipped = memory.as_ptr().addr().wrapping_neg() % STEP_BYTES;
@@ -164,11 +162,6 @@ pub(super) fn is_on_disk(path: &Path, expected: &[u8]) -> io::Result<bool> {
         }
     }
     // Later frames must not go into cached pages whose write has failed.
-    rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed)?;
+    meridian_env::os::evict(&file, None)?;
     Ok(true)
-}
-
-#[cfg(not(target_os = "linux"))]
-pub(super) fn is_on_disk(_path: &Path, _expected: &[u8]) -> io::Result<bool> {
-    Err(io::ErrorKind::Unsupported.into())
 }

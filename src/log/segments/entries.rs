@@ -62,8 +62,7 @@ impl SegmentFile {
 
     /// Asks the kernel to read the whole file in the background, because many small reads will follow.
     pub(super) fn prefetch(&self) {
-        #[cfg(target_os = "linux")]
-        let _only_advice = rustix::fs::fadvise(&self.file, 0, None, rustix::fs::Advice::WillNeed);
+        meridian_env::os::prefetch(&self.file);
     }
 
     /// The entries of runs that lie in this segment.

@@ -356,9 +356,8 @@ impl Quotas {
                 if !has_sums {
                     meter.used.size = counted(name);
                 }
-                if let elapsed = now - meter.counted.1
-                    && elapsed >= RATE_OVER
-                {
+                let elapsed = now - meter.counted.1;
+                if elapsed >= RATE_OVER {
                     meter.used.requests_per_s = (meter.counted.0 as f64 / elapsed.as_secs_f64()).round() as u64;
                     meter.counted = (0, now);
                 }

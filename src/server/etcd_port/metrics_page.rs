@@ -5,7 +5,7 @@ use super::calls::Admitted;
 use meridian_etcd::{Fault, Method};
 use meridian_placement::ETCD_KEYSPACE;
 use meridian_service::etcd::Lane;
-use meridian_telemetry::{PROCESS_RESIDENT_MEMORY_BYTES, process::Status};
+use meridian_telemetry::PROCESS_RESIDENT_MEMORY_BYTES;
 use tokio::time::Instant;
 
 /// The members report all their stores for a page, so it counts as a request of this size.
@@ -41,7 +41,8 @@ pub(super) async fn text(call: Result<Admitted, Fault>) -> Result<String, Fault>
     }
     let named = gauges.into_iter().map(|(name, value)| (format!("etcd_{name}"), value));
     // `etcdctl check datascale` needs this one.
-    let resident = Status::now().map(|status| (PROCESS_RESIDENT_MEMORY_BYTES.to_owned(), status.resident_bytes));
+    let resident = meridian_env::os::process_status()
+        .map(|status| (PROCESS_RESIDENT_MEMORY_BYTES.to_owned(), status.resident_bytes));
     let lines = named.chain(resident).map(|(name, value)| format!("# TYPE {name} gauge\n{name} {value}\n"));
     Ok(lines.chain([call.etcd.series.lock().render(labels_of)]).collect())
 }

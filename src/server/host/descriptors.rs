@@ -1,20 +1,18 @@
 //! Counts the open files of the process.
 
 use crate::port::accept::Shares;
+use meridian_env::os::DESCRIPTORS_FOLDER;
 use meridian_placement::diagnosis::Kind;
 use meridian_telemetry as telemetry;
 use std::fs;
 
-/// Has an entry for each descriptor.
-const FOLDER: &str = if cfg!(target_os = "linux") { "/proc/self/fd" } else { "/dev/fd" };
-
 pub(super) fn look() -> Option<(Kind, String)> {
     let Shares { limit, clients, .. } = Shares::now();
-    let open = match fs::read_dir(FOLDER) {
+    let open = match fs::read_dir(DESCRIPTORS_FOLDER) {
         Ok(entries) => entries.count() as u64,
         Err(error) if error.raw_os_error() == Some(rustix::io::Errno::MFILE.raw_os_error()) => limit,
         Err(error) => {
-            return Some((Kind::CheckFailed, format!("open files cannot be counted: {FOLDER}: {error}")));
+            return Some((Kind::CheckFailed, format!("open files cannot be counted: {DESCRIPTORS_FOLDER}: {error}")));
         }
     };
     metrics::gauge!(telemetry::OPEN_FILES).set(open as f64);

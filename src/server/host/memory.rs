@@ -1,17 +1,17 @@
 //! Follows the memory that the process may use, which changes when a container is resized, and warns if others take it.
 
 use super::blocking;
-use crate::process::{
+use meridian_env::os::{
+    self,
     charges::{Charged, Charges},
-    memory::{is_on_tmpfs, machine_bytes, read_limit},
+    memory_limit::{is_on_tmpfs, machine_bytes, read_limit},
 };
 use meridian_node::{
     Budgets,
     config::{NodeConfig, Storage},
 };
 use meridian_placement::diagnosis::Kind;
-use meridian_telemetry::process::Status;
-use std::{fs, path::Path};
+use std::path::Path;
 
 pub(super) struct Check {
     /// The budgets for the last limit that could be read.
@@ -29,8 +29,8 @@ impl Check {
         let unknown = |why: &str| (Kind::CheckFailed, format!("the memory limit cannot be read: {why}"));
         let bytes = match blocking(move || read_limit(&root)).await {
             Ok((Some(limit), None)) => limit.bytes,
-            Ok((None, None)) => return cfg!(target_os = "linux").then(|| unknown("/proc/meminfo is missing")),
-            Ok((_, Some(why))) | Err(why) => return Some(unknown(&why)),
+            Ok((_, why)) => return Some(unknown(&why?)),
+            Err(why) => return Some(unknown(&why)),
         };
         let budgets = config.budgets.for_machine(Some(bytes));
         if budgets.memory_bytes_max != self.budgets.memory_bytes_max {
@@ -45,9 +45,8 @@ impl Check {
 pub(super) async fn files_in_memory(config: &NodeConfig) -> Option<Charges> {
     let data = (config.storage == Storage::Disk).then(|| config.data.clone())?;
     let found = blocking(move || {
-        let mountinfo = fs::read("/proc/self/mountinfo").ok()?;
         let mut folders = [".", "log", "snapshots"].into_iter().filter_map(|name| data.join(name).canonicalize().ok());
-        folders.find(|folder| is_on_tmpfs(folder, &String::from_utf8_lossy(&mountinfo)))?;
+        folders.find(|folder| is_on_tmpfs(folder))?;
         Some(read_limit(Path::new("/")).0?.charges)
     });
     found.await.ok()?
@@ -57,7 +56,7 @@ pub(super) async fn files_in_memory(config: &NodeConfig) -> Option<Charges> {
 pub(super) async fn look_at_sharing(has_files: bool) -> Option<(Kind, String)> {
     let cause = blocking(move || {
         let limit = read_limit(Path::new("/")).0?;
-        sharing(limit.bytes, limit.charges.read(), Status::now()?.anonymous_bytes, has_files)
+        sharing(limit.bytes, limit.charges.read(), os::process_status()?.anonymous_bytes, has_files)
     });
     Some((Kind::MemoryShared, cause.await.ok()??.to_owned()))
 }
@@ -92,6 +91,7 @@ fn excess(config: &NodeConfig, machine_bytes: u64) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::fs;
 
     #[test]
     fn the_doctor_hears_of_other_users_of_the_memory_only_if_they_matter() {

@@ -11,13 +11,13 @@ mod descriptors;
 pub(crate) mod memory;
 mod names;
 pub(crate) mod restarts;
-mod send_queues;
 pub(crate) mod shortage;
 
 use crate::{Process, process::memory::meter};
 use meridian_base::error::{Error, Reason};
 use meridian_placement::diagnosis::Kind;
 use std::{
+    net::SocketAddr,
     path::Path,
     sync::{Arc, Weak},
     time::Duration,
@@ -101,6 +101,7 @@ pub(crate) async fn run(process: Arc<Process>) {
             node.resize_memory(&memory.budgets);
         }
 
+        faults.extend(unsupported(meridian_env::os::UNSUPPORTED, process.config.listen));
         faults.extend(names.look(&node));
         let stores = process.running().map(|running| running.responder.etcd().with_large_revisions());
         faults.extend(stores.into_iter().flatten().map(|store| (Kind::EtcdRevisionLarge, store)));
@@ -117,7 +118,25 @@ pub(crate) async fn run(process: Arc<Process>) {
     }
 }
 
+/// Names the checks that this system lacks. A node that only its own machine can reach is for development, and stays quiet.
+fn unsupported(lacking: Option<&str>, listen: SocketAddr) -> Option<(Kind, String)> {
+    let lacking = lacking.filter(|_| !listen.ip().is_loopback())?;
+    Some((Kind::CheckFailed, format!("on {}, {lacking}", std::env::consts::OS)))
+}
+
 /// Runs work that reads files on another thread.
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, String> {
     spawn_blocking(work).await.map_err(|error| error.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_node_that_serves_other_machines_names_what_its_system_lacks() {
+        let fault = |lacking, listen: &str| unsupported(lacking, listen.parse().unwrap());
+        assert!(fault(Some("no scrubs"), "0.0.0.0:1").unwrap().1.ends_with("no scrubs"));
+        assert_eq!([fault(Some("no scrubs"), "127.0.0.1:1"), fault(None, "0.0.0.0:1")], [None, None]);
+    }
 }

@@ -3,15 +3,16 @@
 //! It reads counters that tokio, the kernel and the log keep anyway, so requests pay nothing for it. A lack of CPU or link
 //! counts only if requests can be its cause: a node that sends or loads snapshots needs no split.
 
-use super::{
-    blocking,
+use super::blocking;
+use crate::Process;
+use meridian_env::os::{
+    self,
     send_queues::{self, SendQueues},
 };
-use crate::Process;
 use meridian_node::{Node, Served};
 use meridian_placement::pressure::{Pressure, Resource};
 use meridian_telemetry as telemetry;
-use std::{collections::BTreeSet, fs, net::SocketAddr, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, net::SocketAddr, sync::Arc, time::Duration};
 use tokio::{
     runtime::{Handle, RuntimeFlavor},
     time::{Instant, sleep},
@@ -24,8 +25,6 @@ const BUSY_PART: f64 = 0.7;
 const CORES_PER_PARTITION: f64 = 1.5;
 /// With fewer idle cores, another node on the same machine would not get a whole one.
 const IDLE_CORES_MIN: f64 = 1.5;
-/// The unit of `/proc/stat`.
-const TICKS_PER_S: f64 = 100.0;
 /// A link is full if this many bytes wait, and at least what it carries in [`QUEUE_S_MIN`].
 const QUEUE_BYTES_MIN: f64 = 4_096.0;
 const QUEUE_S_MIN: f64 = 0.001;
@@ -40,7 +39,7 @@ pub(crate) async fn run(process: Arc<Process>, address: SocketAddr) {
     if Handle::current().runtime_flavor() == RuntimeFlavor::CurrentThread {
         return;
     }
-    let machine = machine().unwrap_or_else(|| address.ip().is_loopback().into());
+    let machine = os::kernel_id().unwrap_or_else(|| address.ip().is_loopback().into());
     let mut meter = Meter { process, address, has_warned: false };
     let mut before = None;
     loop {
@@ -55,18 +54,6 @@ pub(crate) async fn run(process: Arc<Process>, address: SocketAddr) {
             metrics::gauge!(telemetry::PRESSURE, "kind" => name).set(u32::from(short == Some(resource)));
         }
     }
-}
-
-/// A number for the running kernel. All containers of a machine have the same.
-fn machine() -> Option<u64> {
-    let boot_id = fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
-    u64::from_str_radix(boot_id.get(..8)?, 16).ok()
-}
-
-/// For how many seconds the cores of the machine have been idle, or have waited for a disk.
-fn idle_s() -> Option<f64> {
-    let stat = fs::read_to_string("/proc/stat").ok()?;
-    stat.split_whitespace().skip(4).take(2).map(|ticks| Some(ticks.parse::<f64>().ok()? / TICKS_PER_S)).sum()
 }
 
 struct Meter {
@@ -86,7 +73,7 @@ impl Meter {
             workers,
             worked: (0..workers).map(|worker| runtime.worker_total_busy_duration(worker)).sum(),
             busy_partitions: served.needs_cpu().then_some(served.busy_partitions),
-            idle_s: served.needs_cpu().then(idle_s).flatten(),
+            idle_s: served.needs_cpu().then(os::idle_s).flatten(),
             logged: node.storage().engine.disk_wait().loaded,
             served_bytes_per_s: served.bytes_per_s,
             link,

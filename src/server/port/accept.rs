@@ -11,7 +11,6 @@
 
 use super::refusals;
 use meridian_env::net;
-use rustix::process::{Resource, getrlimit};
 use std::{io, time::Duration};
 use tokio::time::sleep;
 
@@ -37,7 +36,7 @@ pub(crate) struct Shares {
 impl Shares {
     /// The shares of the present limit, which `prlimit` can change at any time.
     pub(crate) fn now() -> Self {
-        let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+        let limit = meridian_env::os::open_files_limit();
         let guests = limit - FOR_FILES.min(limit / 8);
         Self { limit, clients: guests - FOR_NODES.min(limit / 8), guests }
     }

@@ -5,7 +5,6 @@
 
 pub(crate) mod audit;
 pub(crate) mod catch_up;
-pub(crate) mod charges;
 pub(crate) mod client_certificates;
 pub(crate) mod data_parts;
 pub(crate) mod finished;

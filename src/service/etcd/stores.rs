@@ -167,9 +167,8 @@ async fn upkeep(stores: Weak<Stores>, routing: Arc<Routing>) {
         let used: Vec<Arc<Etcd>> = here.iter().map(|name: &Arc<str>| stores.store(name)).collect();
         let replicas = used.iter().filter_map(|etcd| Some((Replica::of(&stores.node, &etcd.name)?, &etcd.last_look)));
         lease_ends.look(replicas, stores.node.now_ms());
-        if let elapsed = counted.elapsed()
-            && elapsed >= RATE_OVER
-        {
+        let elapsed = counted.elapsed();
+        if elapsed >= RATE_OVER {
             counted += elapsed;
             stores.outlets.close_idle();
             used.iter().for_each(|etcd| figures::sample(etcd));

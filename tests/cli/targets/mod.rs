@@ -81,6 +81,7 @@ fn requests_are_retried_until_the_patience_ends() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux, for a second loopback address")]
 fn errors_of_a_store_name_their_cause() {
     let (cluster, store) = (cluster_with_a_row(), Store::start(None));
     let run = |line: &str| backup(&cluster, &store, line);

@@ -140,7 +140,8 @@ fn bytes_in(path: &Path) -> u64 {
 
 /// No partition writes enough for a snapshot of its own.
 #[tokio::test]
-#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux, for /proc")]
+#[cfg_attr(all(target_os = "linux", not(feature = "slow-tests")), ignore = "slow")]
 async fn overwrites_in_128_partitions_leave_nothing() {
     let mut nodes = Processes::start(1, 128).await;
     let rows = nodes.rows().await;
@@ -154,7 +155,8 @@ async fn overwrites_in_128_partitions_leave_nothing() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux, for /proc")]
+#[cfg_attr(all(target_os = "linux", not(feature = "slow-tests")), ignore = "slow")]
 async fn a_bulk_load_that_is_deleted_leaves_nothing() {
     let mut nodes = Processes::start(1, 1).await;
     let churn = churns::ALL.iter().find(|churn| churn.name == "bulk_load_and_deletion").unwrap();
@@ -166,7 +168,8 @@ async fn a_bulk_load_that_is_deleted_leaves_nothing() {
 
 /// `.ci/soak` lets this run for hours.
 #[tokio::test]
-#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux, for /proc")]
+#[cfg_attr(all(target_os = "linux", not(feature = "slow-tests")), ignore = "slow")]
 async fn a_cluster_lives_under_all_churns() {
     let minutes = env::var(MINUTES).map_or(0, |minutes| minutes.parse::<u64>().unwrap());
     let mut nodes = Processes::start(3, 8).await;

@@ -170,7 +170,7 @@ async fn status_metrics_and_a_stream_with_a_sort_target_are_answered_as_in_etcd(
     stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").await.unwrap();
     let mut page = String::new();
     timeout(PATIENCE, tokio::io::AsyncReadExt::read_to_string(&mut stream, &mut page)).await.unwrap().unwrap();
-    assert_eq!(page.contains("\nprocess_resident_memory_bytes "), cfg!(target_os = "linux"), "{page}");
+    assert!(page.contains("\nprocess_resident_memory_bytes "), "{page}");
 }
 
 mod real_clock {

@@ -59,6 +59,7 @@ impl Drop for Holder {
 }
 
 #[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux, for the adoption of orphans")]
 async fn a_signal_to_the_first_holder_ends_its_work_before_the_second_begins() {
     let fleet = Fleet::start(1, &[]).await;
     for (signal, code) in [
@@ -84,6 +85,7 @@ async fn a_signal_to_the_first_holder_ends_its_work_before_the_second_begins() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux, for the adoption of orphans")]
 async fn the_command_ends_if_the_process_that_holds_the_lock_is_killed() {
     let fleet = Fleet::start(1, &[]).await;
     let mut holder = Holder::start(&fleet, &[], STUBBORN).await;
@@ -120,6 +122,7 @@ async fn the_command_ends_while_the_lease_still_lasts_if_the_cluster_cannot_be_r
 }
 
 #[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux, for the adoption of orphans")]
 async fn programs_end_although_linux_cuts_their_names_in_the_middle_of_a_letter() {
     let fleet = Fleet::start(1, &[]).await;
     let script =

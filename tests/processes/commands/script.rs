@@ -147,7 +147,8 @@ async fn use_rows(client: Client, mut stop: watch::Receiver<bool>) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux, for /proc")]
+#[cfg_attr(all(target_os = "linux", not(feature = "slow-tests")), ignore = "slow")]
 async fn a_roll_changes_the_program_of_each_node_and_no_request_fails() {
     let script = Script { dir: tempfile::tempdir().unwrap(), ports: Ports::reserve() };
     let (new, old) = (Path::new(env!("CARGO_BIN_EXE_meridian")), script.dir.path().join("meridian"));

@@ -50,7 +50,8 @@ async fn a_node_whose_output_is_full_stops_cleanly() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux, for /dev/full")]
+#[cfg_attr(all(target_os = "linux", not(feature = "slow-tests")), ignore = "slow")]
 async fn a_node_works_although_its_output_cannot_be_written_and_survives_sighup() {
     let mut fleet = Fleet::start(1, &[]).await;
     fleet.ok(&["kv", "put", "a", "1"]);

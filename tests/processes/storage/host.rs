@@ -2,7 +2,6 @@
 
 use super::fleet::{Fleet, PATIENCE, Ports, eventually, meridian};
 use meridian::node::config::HTTP_PORT_OFFSET;
-use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit, setrlimit};
 use std::{
     fs,
     io::{self, Read as _, Write as _},
@@ -121,11 +120,10 @@ async fn one_node_without_its_files_is_replaced_as_advised() {
 
 #[tokio::test]
 #[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
+#[cfg(target_os = "linux")]
 async fn a_node_gets_in_although_clients_have_used_up_the_descriptors() {
+    use rustix::process::{Pid, Resource, Rlimit, prlimit};
     const LIMIT: u64 = 256;
-    // Other tests share the descriptors of this process.
-    let own = getrlimit(Resource::Nofile);
-    setrlimit(Resource::Nofile, Rlimit { current: own.maximum, ..own }).unwrap();
     let mut fleet = Fleet::start(3, &[]).await;
     fleet.kill([2]);
     let mut leaked = Vec::new();

@@ -538,13 +538,9 @@ fn latency_json(histogram: &Histogram<u64>) -> Value {
 
 /// The machine that runs the benchmark. Results say little without it.
 fn machine() -> Value {
-    let model = std::fs::read_to_string("/proc/cpuinfo").ok().and_then(|info| {
-        let line = info.lines().find(|line| line.starts_with("model name"))?;
-        Some(line.split_once(':')?.1.trim().to_owned())
-    });
     json!({
         "cpus": std::thread::available_parallelism().map_or(0, usize::from),
-        "cpu": model,
+        "cpu": meridian_env::os::processor_model(),
         "os": std::env::consts::OS,
         "arch": std::env::consts::ARCH,
         "debug_build": crate::profile::warning().is_some(),

@@ -78,6 +78,7 @@ pub async fn run(args: Dev, options: &Options, output: &mut Output) -> Result<()
     });
     let base_port = args.base_port.unwrap_or(if args.demo { 0 } else { PORT_DEFAULT });
     check(&args, base_port)?;
+    crate::open_files::warn_if_few(args.nodes.into(), 0);
     let above = || if base_port == 0 { 0 } else { base_port.saturating_add(HTTP_PORT_OFFSET) };
     let http_port = args.http_port.unwrap_or_else(above);
     crate::forced_stop::arm()?;

@@ -46,8 +46,6 @@ const RETRY_PAUSE_MAX: Duration = Duration::from_secs(2);
 /// How long a page is requested again while the cluster is busy, without `--patience`.
 const BUSY_MAX: Duration = Duration::from_secs(60);
 const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
-/// Paths that lead to standard output, which is not replaced as a file.
-const STDOUT_PATHS: [&str; 4] = ["-", "/dev/stdout", "/dev/fd/1", "/proc/self/fd/1"];
 
 /// Print all rows.
 #[derive(Args, Debug)]
@@ -97,7 +95,8 @@ pub async fn dump(
     options: &Options,
     output: &mut Output,
 ) -> Result<(), Failure> {
-    if STDOUT_PATHS.iter().any(|path| args.file.as_os_str() == *path) {
+    // Standard output is not replaced as a file.
+    if meridian_env::os::STDOUT_PATHS.iter().chain(&["-"]).any(|path| args.file.as_os_str() == *path) {
         let format = args.format.unwrap_or(RecordFormat::Tsv);
         dump_rows(args, format, remote, keys, options, &mut |line| output.line(line)).await?;
         return Ok(());

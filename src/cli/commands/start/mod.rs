@@ -21,10 +21,7 @@ use meridian_node::config::{FOR_DRILLS, NodeConfig, Setting, settings};
 use meridian_server as server;
 use meridian_telemetry::{self as telemetry, traces};
 use meridian_tls::Certificates;
-use rustix::{
-    fs::Mode,
-    process::{Resource, Rlimit, getrlimit, setrlimit, umask},
-};
+use rustix::{fs::Mode, process::umask};
 use std::{net::SocketAddr, path::PathBuf, sync::Arc};
 use tokio::{
     signal::unix::{SignalKind, signal},
@@ -180,7 +177,8 @@ pub async fn run(mut args: Start, output: &mut Output) -> Result<(), Failure> {
     telemetry::install_logs(&config.log_level, config.log_format);
     telemetry::log_panics();
     meridian_base::invariant::stop_with(stop_node);
-    prepare_process();
+    // New files are private.
+    umask(Mode::from_raw_mode(0o077));
     server::dedicate_process();
     let is_warning_wanted = !config.insecure;
     if let Some(endpoint) = &config.otlp_endpoint {
@@ -249,15 +247,6 @@ fn open_warning(address: SocketAddr, accepts_plain: bool) -> Option<String> {
 pub(super) fn stop_node(broken: &str) -> ! {
     tracing::error!("{broken}; the node stops, so that it acknowledges nothing wrongly. Please report this fault");
     telemetry::abort()
-}
-
-/// Makes new files private, and allows as many open files as the system grants.
-fn prepare_process() {
-    umask(Mode::from_raw_mode(0o077));
-    // Many systems start a process with 1,024 open files and grant many more on request. If they refuse, the limit
-    // stays.
-    let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
-    let _refused = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
 }
 
 #[cfg(test)]

@@ -26,7 +26,7 @@ fn execute_again() -> Option<Infallible> {
     let words: Vec<CString> = env::args_os().map(c_string).collect::<Option<_>>()?;
 
     // After `ld.so meridian start`, the program of this process is the loader, which has had further words.
-    let line = std::fs::read("/proc/self/cmdline").ok()?;
+    let line = meridian_env::os::command_line()?;
     if !words.iter().flat_map(CString::as_bytes_with_nul).eq(&line) {
         return None;
     }

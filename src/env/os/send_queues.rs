@@ -36,15 +36,18 @@ const INET_DIAG_MSG_BYTES: usize = 72;
 
 /// Sums over connections.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct SendQueues {
+pub struct SendQueues {
     /// Bytes that wait for the link.
-    pub(super) waiting: u64,
+    pub waiting: u64,
     /// Bytes that the open connections have delivered so far.
-    pub(super) delivered: u64,
+    pub delivered: u64,
 }
 
 /// Sums up the connections to other machines that have one of these ports at either end.
-pub(super) fn measure(ports: &BTreeSet<u16>) -> io::Result<SendQueues> {
+///
+/// # Errors
+/// `Unsupported` on other systems, and in some sandboxes.
+pub fn measure(ports: &BTreeSet<u16>) -> io::Result<SendQueues> {
     let mut sums = SendQueues::default();
     for family in [AF_INET, AF_INET6] {
         for_each_connection(family, |one| {

@@ -6,7 +6,7 @@ use std::{fs, path::PathBuf};
 
 /// The file with these figures.
 #[derive(Clone, Debug)]
-pub(crate) enum Charges {
+pub enum Charges {
     /// `/proc/meminfo`.
     OfMachine(PathBuf),
     /// The `memory.stat` of a control group.
@@ -15,15 +15,16 @@ pub(crate) enum Charges {
 
 /// In bytes. A figure that cannot be read is 0.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Charged {
+pub struct Charged {
     /// The anonymous memory of all processes in a group. 0 for a machine.
-    pub(crate) processes: u64,
+    pub processes: u64,
     /// Files on tmpfs, and other shared memory.
-    pub(crate) tmpfs: u64,
+    pub tmpfs: u64,
 }
 
 impl Charges {
-    pub(crate) fn read(&self) -> Charged {
+    /// Reads the file.
+    pub fn read(&self) -> Charged {
         let (Self::OfMachine(file) | Self::OfGroup(file)) = self;
         Charged::parse(&fs::read_to_string(file).unwrap_or_default())
     }
