@@ -52,6 +52,21 @@ async def test_closing_fails_requests_that_wait() -> None:
             await waiting
 
 
+def test_an_event_loop_without_add_reader_gets_its_answers(meridian_cluster: Cluster) -> None:
+    class AsOnWindows(asyncio.SelectorEventLoop):
+        def add_reader(self, *arguments: object) -> None:  # type: ignore[override]
+            raise NotImplementedError
+
+    async def count() -> list[int]:
+        async with meridian_cluster.async_client() as client:
+            first = await client.keyspace().count()
+            return [first, *await asyncio.gather(*[client.keyspace().count() for _ in range(200)])]
+
+    loop = AsOnWindows()
+    assert loop.run_until_complete(asyncio.wait_for(count(), 60)) == [0] * 201
+    loop.close()
+
+
 def test_event_loops_share_a_client(meridian_cluster: Cluster) -> None:
     client = meridian_cluster.async_client()
 

@@ -1,25 +1,21 @@
 //! Brings answers to an event loop.
 //!
-//! The thread that runs the requests never waits for the interpreter: it puts answers into a list and rings a bell, which
-//! is a socket that the event loop watches. Answers that arrive together ring once. The event loop then takes all of them
+//! The thread that runs the requests never waits for the interpreter: it puts answers into a list and rings a [`Bell`].
+//! Answers that arrive together ring once. The event loop then takes all of them
 //! and sets the results of their futures.
 //!
 //! Each future can stop its request: see `python/meridian_kv/_answer.py`.
 
-use super::link::Link;
+use super::{bell::Bell, link::Link};
 use crate::errors;
 use futures_util::future::AbortHandle;
 use meridian::client::Error;
 use parking_lot::Mutex;
 use pyo3::{intern, prelude::*, sync::PyOnceLock};
 use slab::Slab;
-use std::{
-    io::{Read as _, Write as _},
-    os::{fd::AsRawFd as _, unix::net::UnixStream},
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
+use std::sync::{
+    Arc, OnceLock,
+    atomic::{AtomicBool, Ordering},
 };
 
 /// Makes the Python object of an answer. It runs in the thread of the event loop.
@@ -31,13 +27,14 @@ pub(super) struct Mailbox {
     event_loop: Py<PyAny>,
     waiting: Mutex<Slab<(Py<PyAny>, AbortHandle)>>,
     answers: Arc<Answers>,
-    bell: UnixStream,
 }
 
 /// The part of a mailbox that other threads use.
+#[derive(Default)]
 struct Answers {
     ready: Mutex<Vec<(usize, Answer)>>,
-    bell: UnixStream,
+    /// Set right after the mailbox exists, because it calls the mailbox.
+    bell: OnceLock<Bell>,
     is_closed: AtomicBool,
 }
 
@@ -64,15 +61,12 @@ impl Mailbox {
     /// Makes a mailbox for the running event loop, and has the loop watch its bell.
     pub(super) fn new(event_loop: &Bound<'_, PyAny>) -> PyResult<Py<Self>> {
         let py = event_loop.py();
-        let (bell, other_end) = UnixStream::pair()?;
-        bell.set_nonblocking(true)?;
-        other_end.set_nonblocking(true)?;
-        let file = bell.as_raw_fd();
-        let answers = Answers { ready: Mutex::default(), bell: other_end, is_closed: AtomicBool::new(false) };
-        let (waiting, answers) = (Mutex::default(), Arc::new(answers));
-        let mailbox = Py::new(py, Self { event_loop: event_loop.clone().unbind(), waiting, answers, bell })?;
-        let open = mailbox.getattr(py, intern!(py, "open"))?;
-        event_loop.call_method1(intern!(py, "add_reader"), (file, open))?;
+        let empty =
+            Self { event_loop: event_loop.clone().unbind(), waiting: Mutex::default(), answers: Arc::default() };
+        let mailbox = Py::new(py, empty)?;
+
+        let bell = Bell::new(event_loop, mailbox.getattr(py, intern!(py, "open"))?)?;
+        mailbox.get().answers.bell.get_or_init(|| bell);
         Ok(mailbox)
     }
 
@@ -99,7 +93,7 @@ impl Mailbox {
     pub(super) fn close(&self) {
         self.waiting.lock().iter().for_each(|(_, (_, stop))| stop.abort());
         self.answers.is_closed.store(true, Ordering::Release);
-        self.answers.ring();
+        self.answers.bell().ring();
     }
 }
 
@@ -107,8 +101,7 @@ impl Mailbox {
 impl Mailbox {
     /// Takes out all answers. The event loop calls this after the bell has rung.
     fn open(&self, py: Python<'_>) -> PyResult<()> {
-        let mut rings = [0; 64];
-        while (&self.bell).read(&mut rings).is_ok_and(|count| count == rings.len()) {}
+        self.answers.bell().clear();
         let ready = std::mem::take(&mut *self.answers.ready.lock());
         for (index, answer) in ready {
             let (future, stop) = self.waiting.lock().remove(index);
@@ -119,7 +112,7 @@ impl Mailbox {
             }
         }
         if self.answers.is_closed.load(Ordering::Acquire) && self.waiting.lock().is_empty() {
-            self.event_loop.call_method1(py, intern!(py, "remove_reader"), (self.bell.as_raw_fd(),))?;
+            self.answers.bell().remove(self.event_loop.bind(py))?;
         }
         Ok(())
     }
@@ -137,9 +130,8 @@ fn resolve(future: &Bound<'_, PyAny>, answer: Answer) -> PyResult<()> {
 }
 
 impl Answers {
-    fn ring(&self) {
-        // If the socket is full, the event loop has enough rings to wake up. If it is closed, nobody waits.
-        let _ = (&self.bell).write(&[1]);
+    fn bell(&self) -> &Bell {
+        self.bell.get().expect("`Mailbox::new` has set it")
     }
 }
 
@@ -149,7 +141,7 @@ impl Address {
     pub(super) fn deliver(mut self, answer: Answer) {
         if self.put(answer) {
             let answers = Arc::clone(&self.answers);
-            tokio::spawn(async move { answers.ring() });
+            tokio::spawn(async move { answers.bell().ring() });
         }
     }
 
@@ -170,7 +162,7 @@ impl Drop for Address {
         // The client was closed, or the future was cancelled and ignores this.
         let error = self.connecting.as_deref().map_or_else(errors::closed, Link::error_of_closed_write);
         if self.put(Err(error)) {
-            self.answers.ring();
+            self.answers.bell().ring();
         }
     }
 }

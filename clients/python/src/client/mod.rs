@@ -1,5 +1,6 @@
 //! A client: its settings, and its connection in each process.
 
+mod bell;
 mod call;
 mod closing;
 mod connection;
