@@ -21,6 +21,7 @@ steps_for() {
         docs/use/grpc.md) echo recipes ;;
         docs/* | *.md) echo manual quick-tests ;;
 
+        src/env/os/*) echo quick-tests unit-tests:env other-systems ;;
         src/client/*) echo quick-tests unit-tests:client doc-tests conformance:rust conformance:python ;;
         src/cli/commands/deploy/*) echo quick-tests unit-tests:cli hosts ;;
         src/server/console/*) echo quick-tests unit-tests:server ignored-tests ;;
@@ -43,6 +44,8 @@ steps_for() {
         deploy/helm/* | deploy/monitoring/*) echo scripts alerts quick-tests ;;
         deploy/*) echo scripts manual quick-tests ignored-tests hosts ;;
         .ci/run) echo all ;;
+        .ci/cross) echo scripts other-systems ;;
+        .github/*) echo scripts ;;
         .ci/*) echo runner scripts ;;
 
         # Such as Cargo.lock, proto/, or a folder that this table does not know yet.

@@ -28,11 +28,12 @@ def cargo(*arguments: str) -> str:
     return subprocess.run(["cargo", *arguments], check=True, stdout=subprocess.PIPE, text=True).stdout
 
 
-def libraries() -> list[dict]:
+def libraries(targets: list[str]) -> list[dict]:
     """The packages that the binary consists of, without those that only build or test it."""
     host = subprocess.run(["rustc", "-vV"], check=True, stdout=subprocess.PIPE, text=True).stdout
     host = next(line.split()[1] for line in host.splitlines() if line.startswith("host:"))
-    data = json.loads(cargo("metadata", "--format-version=1", "--locked", "--filter-platform", host))
+    platforms = [f"--filter-platform={target}" for target in targets or [host]]
+    data = json.loads(cargo("metadata", "--format-version=1", "--locked", *platforms))
     nodes = {node["id"]: node for node in data["resolve"]["nodes"]}
     root = data["resolve"]["root"]
     found, todo = set(), [root]
@@ -59,8 +60,10 @@ def glibc_text() -> str:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--static", action="store_true", help="the binary contains the C library of this machine")
-    static = parser.parse_args().static
-    packages = libraries()
+    parser.add_argument("--target", action="append", default=[], help="a target of Rust; by default this machine")
+    options = parser.parse_args()
+    static = options.static
+    packages = libraries(options.target)
     texts: dict[str, list[str]] = {}
     print("Meridian contains these libraries. Where a licence offers a choice, any of them holds.\n")
     if static:

@@ -6,6 +6,8 @@
 #
 # The archive and the Debian package need root, for chroot and namespaces, and ip, dnsmasq and debootstrap (in Debian: iproute2,
 # dnsmasq-base, debootstrap). The others need python3-venv, npm, cargo and their registries. The source package is not compiled.
+#
+# A release also has the kinds image (root, podman and crun), jar (Maven), chart (helm) and sdist.
 set -euo pipefail
 
 ROOT=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
@@ -36,6 +38,9 @@ package() { # REGEX
   names=$(cut -d ' ' -f 3 "$FOLDER/SHA256SUMS" | grep -x "$1") || die "no package in $FOLDER matches $1"
   for name in $names; do echo "$FOLDER/$name"; done
 }
+
+# Each check begins with the installation. The time is printed, and not judged.
+note_first_put() { say "$kind: $SECONDS s from the installation to the first put"; }
 
 unpack_archive() { tar -xzf "$(package "meridian-.*-$(uname -m).tar.gz")" --strip-components 1; }
 
@@ -92,20 +97,23 @@ check_archive() {
     --host-record=in-dns.test,127.0.0.1
   started+=("$(cat dns.pid)")
   for host in in-hosts in-dns.test in-dns; do store_row $host "${inside[@]}" chroot . /meridian; done
+  note_first_put
   has_site manual
   check_readme_and_manual "${inside[@]}" chroot . /meridian
 }
 
 check_debian() {
   need debootstrap
-  cp "$(package 'meridian_.*.deb')" meridian.deb
+  cp "$(package "meridian_.*_$(dpkg --print-architecture).deb")" meridian.deb
   # The mounts of debootstrap end with the namespace, also after a failure.
   unshare --mount debootstrap --variant=minbase "$(sed -n 's/^VERSION_CODENAME=//p' /etc/os-release)" root >log || die "$(tail log)"
   mv meridian.deb root
-  chroot root dpkg --install /meridian.deb >/dev/null
+  SECONDS=0
+  chroot root apt-get install --yes --no-install-recommends /meridian.deb >/dev/null
   has_licences root/usr/share/doc/meridian/copyright
   start_cluster chroot --userspec meridian:meridian root meridian
   store_row 127.0.0.1 chroot root meridian
+  note_first_put
   has_site root/usr/share/doc/meridian/manual
   check_readme_and_manual chroot root meridian
   # shellcheck disable=SC2016 # these are Perl's variables
@@ -122,7 +130,8 @@ check_git() {
 check_wheels() {
   python3 -m venv python
   local PATH=$PWD/python/bin:$PATH
-  pip install --quiet --disable-pip-version-check "$(package 'meridian_kv-.*.whl')" "$(package 'meridian_kv_server-.*.whl')" pytest
+  pip install --quiet --disable-pip-version-check pytest \
+    "$(package "meridian_kv-.*-manylinux.*$(uname -m).whl")" "$(package "meridian_kv_server-.*$(uname -m).whl")"
   has_licences python/lib/*/site-packages/meridian_kv_server-*/extra_metadata/LICENSES-OF-LIBRARIES
   start_cluster python/bin/meridian
   python - "127.0.0.1:$port" <<'END'
@@ -134,6 +143,7 @@ with Client(sys.argv[1]) as client:
     rows.put("user/anna", "1987")
     assert [(row.key, row.text) for row in rows.scan_prefix("user/")] == [(b"user/anna", "1987")]
 END
+  note_first_put
   cat >test_counter.py <<'END'
 def test_a_counter(meridian_keyspace):
     assert meridian_keyspace.increment("visits").number == 1
@@ -161,6 +171,54 @@ await rows.put('anna', '1987');
 assert.equal((await rows.get('anna')).value.toString(), '1987');
 await cluster.stop();
 END
+  note_first_put
+}
+
+# The node runs with the image's own user, volume and command, and without a network.
+check_image() {
+  need podman crun
+  local podman=(podman --root "$PWD/images" --runroot "$PWD/run" --storage-driver vfs --runtime crun --cgroup-manager cgroupfs)
+  ln -s "$(package '.*-image.tar')" image.tar
+  "${podman[@]}" run --quiet --rm --name node --network none --cgroups disabled --ulimit host \
+    --env MERIDIAN_ADVERTISE=127.0.0.1:7170 oci-archive:image.tar >log 2>&1 &
+  started+=($!)
+
+  until "${podman[@]}" exec node meridian init --replicas 1 >>log 2>&1; do
+    [ $SECONDS -lt 60 ] || die "$(head -n 20 log)"
+    sleep 0.5
+  done
+  port=7170
+  store_row 127.0.0.1 "${podman[@]}" exec node meridian
+  note_first_put
+}
+
+check_jar() {
+  mvn --batch-mode --quiet --file "$(package '.*.pom')" org.apache.maven.plugins:maven-dependency-plugin:3.8.1:build-classpath \
+    -Dmdep.outputFile="$PWD/libraries"
+  cat >Shop.java <<'END'
+class Shop {
+    public static void main(String[] addresses) {
+        try (var client = io.meridian.client.Meridian.connect(addresses)) {
+            client.keyspace("default").put("anna", "1987");
+        }
+    }
+}
+END
+  unpack_archive
+  start_cluster ./meridian
+  java --class-path "$(package 'meridian-client-[0-9.]*.jar'):$(<libraries)" Shop.java "127.0.0.1:$port"
+  ./meridian --endpoints "127.0.0.1:$port" kv get anna >/dev/null
+}
+
+check_chart() {
+  helm template "$(package 'meridian-[0-9].*.tgz')" --set image=meridian >objects.yaml
+  grep -q 'kind: StatefulSet' objects.yaml || die "the chart has no nodes"
+}
+
+check_sdist() {
+  python3 -m venv python
+  MATURIN_PEP517_ARGS='--profile dev' python/bin/pip install --quiet --disable-pip-version-check "$(package 'meridian_kv-.*.tar.gz')"
+  python/bin/python -c 'import meridian_kv'
 }
 
 check_crates() {
@@ -204,11 +262,12 @@ check_source() {
 
 for kind in "${kinds[@]}"; do
   declare -F "check_$kind" >/dev/null || die "unknown kind of package: $kind"
-  [[ $EUID = 0 || ! $kind =~ archive|debian ]] || die "the check \`$kind\` needs root"
+  [[ $EUID = 0 || ! $kind =~ archive|debian|image ]] || die "the check \`$kind\` needs root"
 done
 (cd "$FOLDER" && sha256sum --check --quiet SHA256SUMS)
 for kind in "${kinds[@]}"; do
   cd "$(mktemp -d -p "$DIR")"
+  SECONDS=0
   "check_$kind"
   stop_all
   say "$kind: ok"

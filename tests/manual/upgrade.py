@@ -32,6 +32,7 @@ NODES = 3
 STORES = ("a", "b")
 SEEDED_ROWS = 20_000
 PATIENCE_S = 120
+LEVEL_WITH_VERIFY = 6
 # Each writer must make this many writes after each restart, and ends by itself after the second number.
 WRITES_PER_STEP = 10
 WRITES_MAX = 100_000
@@ -296,6 +297,9 @@ def upgrade(old: Path, new: Path) -> None:
         def check(stage: str) -> None:
             load.await_progress()
             check_stage(stage, cluster, first, load)
+            # Both programs compute the same digests. Release 0.5 lacks the command.
+            if level >= LEVEL_WITH_VERIFY:
+                cluster.must("cluster verify")
 
         for program in (new, old, new):
             roll(cluster, program, check)
