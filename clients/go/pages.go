@@ -125,18 +125,22 @@ func (p *scanPage) addRead(message []byte) error {
 
 // addRows copies the rows of a message into pieces. A larger row gets a piece of its own.
 func (p *scanPage) addRows(message []byte) error {
-	var start, end int
 	f := fields{message: message}
-	for f.find(fieldRows) {
-		if f.end-start > pieceBytes && end > start {
-			p.pieces = append(p.pieces, bytes.Clone(message[start:end]))
-			start = end
+	for start := 0; f.next(); start = f.end {
+		if f.number != fieldRows {
+			continue
 		}
-		end = f.end
-		p.rowCount++
-	}
-	if end > start {
-		p.pieces = append(p.pieces, bytes.Clone(message[start:end]))
+
+		// Stepping through the message would wait for memory at each row. So the copy comes first, and is then in the cache.
+		// It ends with a whole row if the rows are as long as this one.
+		rowBytes := f.end - start
+		end := min(start+rowBytes*max(1, pieceBytes/rowBytes), len(message))
+		piece := fields{message: bytes.Clone(message[start:end])}
+		for piece.find(fieldRows) {
+			p.rowCount++
+			f.end = start + piece.end
+		}
+		p.pieces = append(p.pieces, piece.message[:f.end-start])
 	}
 	return f.err
 }

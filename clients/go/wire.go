@@ -62,7 +62,25 @@ func (f *fields) next() bool {
 	if len(rest) == 0 {
 		return false
 	}
-	// Most tags have one byte.
+
+	// Most fields are bytes, with a tag of one byte and a length of one or two.
+	if len(rest) > 2 && rest[0]&0x87 == byte(protowire.BytesType) && rest[1]&rest[2] < 0x80 {
+		head := 2
+		length := int(rest[1])
+		if length >= 0x80 {
+			head = 3
+			length += int(rest[2])<<7 - 0x80
+		}
+		if head+length <= len(rest) {
+			f.number = protowire.Number(rest[0] >> 3)
+			f.integer = 0
+			f.start = f.end + head
+			f.end = f.start + length
+			return true
+		}
+	}
+
+	// Most other tags have one byte, too.
 	number, kind := protowire.DecodeTag(uint64(rest[0]))
 	tagLength := 1
 	if rest[0] >= 0x80 {
