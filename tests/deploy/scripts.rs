@@ -156,13 +156,14 @@ fn the_command_of_the_systemd_unit_starts_a_node_and_sigterm_ends_it() {
     let certificates = dir.path().join("certs");
     let made = Command::new(env!("CARGO_BIN_EXE_meridian")).args(["cert", "new"]).arg(&certificates).arg("n1").output();
     assert!(made.unwrap().status.success());
-    let here = command
-        .replace("/etc/meridian/node.toml", root().join("deploy/node.example.toml").to_str().unwrap())
-        .replace("/etc/meridian/tls", certificates.join("node").to_str().unwrap())
-        .replace("/var/lib/meridian", dir.path().join("data").to_str().unwrap());
-    let arguments = here.strip_prefix("/usr/local/bin/meridian ").unwrap();
+    let here = |word: &str| {
+        word.replace("/etc/meridian/node.toml", root().join("deploy/node.example.toml").to_str().unwrap())
+            .replace("/etc/meridian/tls", certificates.join("node").to_str().unwrap())
+            .replace("/var/lib/meridian", dir.path().join("data").to_str().unwrap())
+    };
+    let arguments = command.strip_prefix("/usr/local/bin/meridian ").unwrap();
     let mut node = Command::new(env!("CARGO_BIN_EXE_meridian"))
-        .args(arguments.split(' '))
+        .args(arguments.split(' ').map(here))
         .args(["--listen", "127.0.0.1:0", "--http", "127.0.0.1:0"])
         .stdout(Stdio::piped())
         .stderr(Stdio::null())

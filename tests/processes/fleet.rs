@@ -57,7 +57,8 @@ impl Ports {
     const USED: u16 = 20;
 
     pub(crate) fn reserve() -> Self {
-        let dir = std::env::temp_dir().join("meridian-test-ports");
+        // Another user could not write into the same folder.
+        let dir = std::env::temp_dir().join(format!("meridian-test-ports-{}", rustix::process::geteuid().as_raw()));
         fs::create_dir_all(&dir).unwrap();
         let blocks: Vec<u16> = (Self::FIRST..Self::END).step_by(Self::BLOCK.into()).collect();
         let begin = std::process::id() as usize % blocks.len();

@@ -25,6 +25,8 @@ const VIOLATIONS: &[(&str, &str, &str)] = &[
     ("one place reads clocks", "raft/lib.rs", "fn f() { std::time::UNIX_EPOCH.elapsed(); }"),
     ("nodes run no commands", "node/lib.rs", "use std::process::Command;"),
     ("nodes run no commands", "node/lib.rs", "use std::process; fn f() { process::Command::new(\"sh\"); }"),
+    ("one place knows the system", "node/lib.rs", "const STAT: &str = \"/proc/stat\";"),
+    ("one place knows the system", "tls/files.rs", "use std::os::unix::fs::PermissionsExt;"),
     ("nodes fetch no URLs", "server/lib.rs", "use hyper::{client::conn::http1, server};"),
     ("metrics name no data", "node/lib.rs", "fn f() { metrics::counter!(READS, \"key\" => key).increment(1); }"),
     ("one word per idea", "node/lib.rs", "fn shard_of() {}"),

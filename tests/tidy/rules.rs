@@ -177,8 +177,12 @@ fn systems(file: &File<'_>) -> Vec<String> {
         return Vec::new();
     }
 
-    let product = file.text.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default();
-    let lines = product.lines().zip(1..).filter(|(line, _)| OF_LINUX.iter().any(|word| line.contains(word)));
+    // `code_of` would remove the paths, which are strings.
+    let mut is_in_tests = false;
+    let lines = file.text.lines().zip(1..).filter(|(line, _)| {
+        is_in_tests = *line == "mod tests {" || is_in_tests && *line != "}";
+        !is_in_tests && OF_LINUX.iter().any(|word| line.contains(word))
+    });
     let mut faults: Vec<_> = lines.map(|(_, line)| format!("src/{}:{line}: move this to env/os", file.path)).collect();
 
     // `env::storage` is compiled only for Unix.

@@ -55,6 +55,7 @@ pub fn processes() -> io::Result<BTreeMap<i32, i32>> {
 }
 
 #[cfg(test)]
+#[allow(unused_qualifications, reason = "on Linux, `crate::os` has other functions of these names")]
 mod tests {
     use super::*;
     use std::process::{Command, Stdio};

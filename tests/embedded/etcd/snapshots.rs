@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{
     ports::access::add,
-    support::{equal_digests, eventually, virtual_time},
+    support::{eventually, virtual_time},
 };
 use etcd_file::EtcdFile;
 use meridian::{
@@ -19,8 +19,6 @@ use meridian::{
     proto::v1::Right,
 };
 use sha2::{Digest as _, Sha256};
-use std::time::Duration;
-use tokio::time::sleep;
 
 async fn save(caller: &Caller) -> EtcdFile {
     let mut pieces = caller.stream::<pb::SnapshotResponse>(Method::Snapshot, pb::Empty {}).await;
@@ -55,29 +53,6 @@ async fn each_node_saves_the_store_and_the_last_replica_does_without_a_quorum() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_snapshot_waits_for_a_quorum_that_is_lost_for_some_seconds() {
-    let _time = virtual_time();
-    let (mut cluster, callers) = start(3).await;
-    callers[0].put("old", "", 0).await.unwrap();
-    equal_digests(&cluster, cluster.led("_etcd").await.id, 3).await;
-
-    // The first node misses a write, and comes back alone.
-    cluster.dev.stop_node(0).await;
-    let newest = callers[1].put("new", "", 0).await.unwrap();
-    cluster.dev.kill(1);
-    cluster.dev.kill(2);
-    cluster.dev.restart(0).await.unwrap();
-    sleep(Duration::from_secs(3)).await;
-
-    let behind = Caller::of(cluster.dev.etcd_addresses()[0]);
-    let quorum_returns = async {
-        sleep(Duration::from_secs(6)).await;
-        cluster.dev.restart(1).await.unwrap();
-    };
-    assert_eq!(tokio::join!(save(&behind), quorum_returns).0.revision, newest);
-}
-
-#[tokio::test(start_paused = true)]
 async fn a_snapshot_has_one_store_needs_its_admin_and_counts_for_the_budget() {
     let _time = virtual_time();
     let (cluster, [a, b]) = two_stores(with_port()).await;
@@ -95,4 +70,38 @@ async fn a_snapshot_has_one_store_needs_its_admin_and_counts_for_the_budget() {
     eventually("it counts", async || (node.response_budget().used().0 > 0).then_some(())).await;
     drop(unread);
     eventually("it is free", async || (node.response_budget().used().0 == 0).then_some(())).await;
+}
+
+mod real_clock {
+    use super::*;
+    use crate::support::{Cluster, equal_digests};
+    use std::{pin::pin, time::Duration};
+    use tokio::time::timeout;
+
+    #[tokio::test]
+    #[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
+    async fn a_snapshot_waits_for_a_quorum_that_is_lost_for_some_seconds() {
+        let mut cluster = Cluster::on_disk_with(3, 3, with_port()).await;
+        let addresses = cluster.dev.etcd_addresses();
+        let put = async |node: usize, key| {
+            eventually("a put", async || Caller::of(addresses[node]).put(key, "", 0).await.ok()).await
+        };
+        put(0, "old").await;
+        equal_digests(&cluster, cluster.led("_etcd").await.id, 3).await;
+
+        // The first node misses a write, and comes back alone.
+        cluster.dev.stop_node(0).await;
+        let newest = put(1, "new").await;
+        cluster.dev.kill(1);
+        cluster.dev.kill(2);
+        cluster.dev.restart(0).await.unwrap();
+        let behind = Caller::of(addresses[0]);
+        let stale = pb::RangeRequest { serializable: true, ..range("old", "") };
+        eventually("a stale read", async || behind.read(stale.clone()).await.ok()).await;
+
+        let mut saving = pin!(save(&behind));
+        assert!(timeout(Duration::from_secs(4), &mut saving).await.is_err(), "the stale replica was saved");
+        cluster.dev.restart(1).await.unwrap();
+        assert!(saving.await.revision >= newest);
+    }
 }
