@@ -142,6 +142,7 @@ impl Fleet {
     }
 
     /// Starts a node with these variables.
+    #[cfg(target_os = "linux")]
     pub(crate) fn start_with(&mut self, index: usize, variables: &[(&str, PathBuf)]) {
         let child = self.command(index).envs(variables.iter().cloned()).spawn().unwrap();
         assert!(self.nodes[index].replace(child).is_none(), "the node runs already");
@@ -233,6 +234,7 @@ impl Fleet {
     }
 
     /// Whether a node has ended by itself. It can then be started again.
+    #[cfg(target_os = "linux")]
     pub(crate) fn has_ended(&mut self, index: usize) -> bool {
         self.nodes[index].take_if(|child| child.try_wait().unwrap().is_some());
         self.nodes[index].is_none()

@@ -86,9 +86,14 @@ fn grow_driver(state: &State, liveness: &Liveness) -> Option<Decision> {
     let kept = kept(state, driver, liveness);
     let lost = driver.target.len() - kept.len();
     let voters = driver_replicas(members_possible(&eligible(state, liveness), &kept));
-    if lost == 0 && voters <= kept.len() {
+
+    // A node can leave while it is no voter, because its damaged replica is being replaced. An even number of voters is left then.
+    let remaining = state.map().nodes().values().filter(|node| node.standing.keeps_replicas()).count();
+    let has_surplus = lost == 0 && kept.len() > driver_replicas(remaining);
+    if lost == 0 && voters <= kept.len() && !has_surplus {
         return None;
     }
+
     // The driver gets a placer of its own, because its few replicas do not count as load for data partitions.
     let ring = Ring::new(state.map().nodes().values(), &not_alive(state, liveness));
     let mut placer = Placer::new(ring, &BTreeMap::from([(voters as u32, 1)]));
@@ -101,7 +106,7 @@ fn grow_driver(state: &State, liveness: &Liveness) -> Option<Decision> {
     let leaving = driver.target.iter().any(|replica| standing(state, replica.node) == Standing::Leaving);
     let can_vote = |node: &&Node| node.standing.takes_replicas() || kept.contains(&node.id);
     let staying = state.map().nodes().values().filter(can_vote).count();
-    if leaving && nodes.len() < driver.target.len() && driver_replicas(staying) <= nodes.len() {
+    if has_surplus || leaving && nodes.len() < driver.target.len() && driver_replicas(staying) <= nodes.len() {
         // A user removes nodes, so the group shrinks. Dead voters are removed first.
         nodes.sort_by_key(|node| !liveness.is_alive(*node));
         nodes.truncate(driver_replicas(staying));

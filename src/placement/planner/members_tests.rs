@@ -132,6 +132,22 @@ fn the_driver_keeps_dead_voters_and_adds_only_live_ones() {
 }
 
 #[test]
+fn the_driver_shrinks_if_a_node_leaves_while_its_voter_is_being_replaced() {
+    for (standing, left) in [(Standing::Leaving, 3), (Standing::Draining, 4), (Standing::Active, 4)] {
+        let mut state = cluster(&["a"; 5]);
+        settle(&mut state, &liveness(1..=5, &[]));
+        let epoch = state.map().driver().unwrap().epoch;
+        let nodes = [2, 3, 4, 5].map(NodeId).to_vec();
+        state.apply(Command::Step(Step::SetTarget { partition: DRIVER, epoch, nodes })).unwrap();
+        arrive(&mut state);
+
+        state.apply(Command::SetStanding { node: NodeId(1), standing }).unwrap();
+        settle(&mut state, &liveness(2..=5, &[1]));
+        assert_eq!(voters(&state).len(), left, "{standing}");
+    }
+}
+
+#[test]
 fn partitions_grow_as_nodes_join() {
     let mut state = cluster(&["a"]);
     let keyspace = create(&mut state, 3, 12);
