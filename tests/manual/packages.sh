@@ -7,7 +7,7 @@
 # The archive and the Debian package need root, for chroot and namespaces, and ip, dnsmasq and debootstrap (in Debian: iproute2,
 # dnsmasq-base, debootstrap). The others need python3-venv, npm, cargo and their registries. The source package is not compiled.
 #
-# A release also has the kinds image (root, podman and crun), jar (Maven), chart (helm) and sdist.
+# A release also has the kinds image (root, podman and runc), jar (Maven), chart (helm) and sdist.
 set -euo pipefail
 
 ROOT=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
@@ -176,10 +176,10 @@ END
 
 # The node runs with the image's own user, volume and command, and without a network.
 check_image() {
-  need podman crun
-  local podman=(podman --root "$PWD/images" --runroot "$PWD/run" --storage-driver vfs --runtime crun --cgroup-manager cgroupfs)
+  need podman runc
+  local podman=(podman --root "$PWD/images" --runroot "$PWD/run" --storage-driver vfs --runtime runc --cgroup-manager cgroupfs)
   ln -s "$(package '.*-image.tar')" image.tar
-  "${podman[@]}" run --quiet --rm --name node --network none --cgroups disabled --ulimit host \
+  "${podman[@]}" run --quiet --rm --name node --network none --ulimit nofile=4096 --ulimit nproc=1024 \
     --env MERIDIAN_ADVERTISE=127.0.0.1:7170 oci-archive:image.tar >log 2>&1 &
   started+=($!)
 
