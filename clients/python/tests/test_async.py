@@ -54,7 +54,7 @@ async def test_closing_fails_requests_that_wait() -> None:
 
 def test_an_event_loop_without_add_reader_gets_its_answers(meridian_cluster: Cluster) -> None:
     class AsOnWindows(asyncio.SelectorEventLoop):
-        def add_reader(self, *arguments: object) -> None:  # type: ignore[override]
+        def add_reader(self, *arguments: object) -> None:
             raise NotImplementedError
 
     async def count() -> list[int]:
