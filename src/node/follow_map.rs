@@ -182,14 +182,15 @@ async fn follow(node: &Arc<Node>, map: &Arc<Map>) -> bool {
 }
 
 /// The replicas that should run here: those that the map gives to this node, and those of children that the map does
-/// not contain yet but this node has begun.
+/// not contain yet but this node has begun or skipped.
 fn wanted_replicas(node: &Node, map: &Map) -> Vec<(placement::Partition, Replica)> {
     let here = |partition: &placement::Partition| partition.replica_on(node.id());
     let given = || map.partitions_on(node.id()).filter_map(|partition| Some((partition, here(partition)?)));
     let children = given().filter_map(|(parent, _)| {
         let child = parent.child()?;
-        let replica = here(&child).filter(|replica| node.replicas.has(child.id, *replica))?;
-        Some((child, replica))
+        let replica = here(&child)?;
+        let is_wanted = node.replicas.has(child.id, replica) || missed_splits::was_skipped(node, parent);
+        is_wanted.then_some((child, replica))
     });
     given().map(|(partition, replica)| (partition.clone(), replica)).chain(children).collect()
 }

@@ -4,6 +4,9 @@
 //! another node, although the parent has them. So the child is not opened while its parent advances towards the split.
 //!
 //! If the parent gets a snapshot from after the split, or stands still, the child is opened empty after all.
+//!
+//! After such a snapshot, the child is opened even before the map names it ([`was_skipped`]). If another member has failed, the
+//! child needs this one for its quorum, without which the split never ends.
 
 use crate::{CONTACT_LOST_AFTER, Node, replicas::ParentProgress};
 use bytes::Bytes;
@@ -22,12 +25,23 @@ const LOOK_EVERY: Duration = Duration::from_millis(200);
 /// A parent keeps the lower keys. It is looked for among this many neighbours of its child.
 const NEIGHBOURS_MAX: usize = 256;
 
-/// When to call [`waits_for_parent`] again. `None` if no child waits.
+/// When to call [`waits_for_parent`] and [`was_skipped`] again. `None` if no child waits.
 pub(crate) fn due(node: &Node, map: &Map) -> Option<Instant> {
     let mut waiting = node.replicas.awaited_parents.lock();
     let is_wanted = |id: PartitionId| map.partition(id).is_some_and(|child| child.replica_on(node.id()).is_some());
     waiting.retain(|id, _| is_wanted(*id) && node.partition(*id).is_none());
-    (!waiting.is_empty()).then(|| Instant::now() + LOOK_EVERY)
+
+    let lacks_child =
+        |parent: &Partition| parent.split.as_ref().is_some_and(|split| node.partition(split.child).is_none());
+    let is_any_waiting = !waiting.is_empty() || map.partitions_on(node.id()).any(lacks_child);
+    is_any_waiting.then(|| Instant::now() + LOOK_EVERY)
+}
+
+/// For a pending split whose child this node has not begun: whether the parent has passed it by a snapshot.
+pub(crate) fn was_skipped(node: &Node, parent: &Partition) -> bool {
+    // In this order, because a parent can apply its split at any moment.
+    let has_passed = node.partition(parent.id).is_some_and(|here| here.epoch() > parent.epoch.bounds);
+    has_passed && node.replicas.new_children.is_empty()
 }
 
 /// Whether a replica that does not run must not be opened yet, because a log on this node will create it.
