@@ -7,6 +7,7 @@
 //! * all children are waited for here, so that none of their ids can belong to another process yet;
 //! * this process has no children if and only if it has no descendants (on Linux).
 
+use crate::output::print_message;
 use meridian_env::os;
 use rustix::{
     io::Errno,
@@ -29,13 +30,14 @@ pub(crate) struct Family {
     ended: unix::Signal,
     /// A child that has not been waited for. It gets its signals even if processes cannot be listed.
     known: Option<Pid>,
+    has_warned: bool,
 }
 
 impl Family {
     /// Begins to adopt descendants.
     pub(crate) fn new() -> io::Result<Self> {
         os::adopt_descendants(true)?;
-        Ok(Self { ended: signal(SignalKind::child())?, known: None })
+        Ok(Self { ended: signal(SignalKind::child())?, known: None, has_warned: false })
     }
 
     /// Takes the id of a child that was just started.
@@ -71,9 +73,9 @@ impl Family {
         late: impl Future<Output = ()>,
         mut each: impl FnMut(Pid, WaitStatus),
     ) -> io::Result<bool> {
-        send_all(self.known, Signal::TERM);
+        self.send_all(Signal::TERM);
         // A stopped process gets no other signal before this one.
-        send_all(self.known, Signal::CONT);
+        self.send_all(Signal::CONT);
         let mut late = pin!(late);
         loop {
             if !self.reap(&mut each)? {
@@ -86,7 +88,7 @@ impl Family {
         }
         let began = Instant::now();
         while began.elapsed() < KILL_MAX {
-            send_all(self.known, Signal::KILL);
+            self.send_all(Signal::KILL);
             let _ended = timeout(KILL_EVERY, self.changed()).await;
             if !self.reap(&mut each)? {
                 return Ok(true);
@@ -94,21 +96,32 @@ impl Family {
         }
         Ok(false)
     }
+
+    fn send_all(&mut self, signal: Signal) {
+        let listed = match os::processes() {
+            Ok(processes) => descendants(getpid().as_raw_nonzero().get(), &processes),
+            Err(error) => {
+                // The known child must still be stopped before its lock ends.
+                if !std::mem::replace(&mut self.has_warned, true) {
+                    print_message(&format!(
+                        "warning: processes cannot be listed, so those of the command may go on: {error}"
+                    ));
+                }
+                Vec::new()
+            }
+        };
+
+        let others = listed.into_iter().filter_map(Pid::from_raw).filter(|pid| Some(*pid) != self.known);
+        for pid in self.known.into_iter().chain(others) {
+            // It may have ended just now.
+            let _ended = kill_process(pid, signal);
+        }
+    }
 }
 
 impl Drop for Family {
     fn drop(&mut self) {
         let _refused = os::adopt_descendants(false);
-    }
-}
-
-fn send_all(known: Option<Pid>, signal: Signal) {
-    // Without a list, only the known child gets the signal. `Family::end` tries again, and reports the children that are left.
-    let listed = descendants(getpid().as_raw_nonzero().get(), &os::processes().unwrap_or_default());
-    let others = listed.into_iter().filter_map(Pid::from_raw).filter(|pid| Some(*pid) != known);
-    for pid in known.into_iter().chain(others) {
-        // It may have ended just now.
-        let _ended = kill_process(pid, signal);
     }
 }
 
