@@ -5,12 +5,16 @@ use super::{
     support::{Caller, range, start},
 };
 use crate::support::{Cluster, PATIENCE, eventually, virtual_time};
+use futures_util::future::BoxFuture;
 use meridian::{
     backup::{self, BackupError, Connected, CreateOptions, Manifest, Progress, RestoreOptions, Restored, Target},
-    error::Reason,
+    error::{Error, Reason},
     etcd::{Method, pb},
     node::config::{Limits, NodeConfig},
-    proto::v1,
+    proto::{
+        op::{Answer, Op},
+        v1,
+    },
 };
 
 pub(super) async fn connected(cluster: &Cluster) -> Connected {
@@ -133,6 +137,41 @@ async fn a_new_cluster_passes_a_revision_that_was_ahead_of_the_clock_and_of_all_
             assert_eq!(restored.warnings.len(), warnings, "{:?}", restored.warnings);
         }
     }
+}
+
+/// A cluster that tells a backup no revisions.
+struct WithoutRevisions(Connected);
+
+impl backup::Cluster for WithoutRevisions {
+    fn execute(&self, op: Op) -> BoxFuture<'_, Result<Answer, Error>> {
+        self.0.execute(op)
+    }
+
+    fn describe(&self) -> BoxFuture<'_, Result<(String, Vec<backup::Shape>), Error>> {
+        self.0.describe()
+    }
+
+    fn nodes(&self) -> Option<backup::Nodes> {
+        self.0.nodes()
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_backup_that_learns_no_revision_is_restored_as_one_of_an_older_release() {
+    const AHEAD: u64 = 90_000_000_000_000;
+    let _time = virtual_time();
+    let (cluster, callers) = start(1).await;
+    callers[0].put("k", "", 0).await.unwrap();
+    let saved = Saved::of(&cluster).await;
+
+    cluster.client().await.admin().advance_etcd(AHEAD).await.unwrap();
+    let silent = WithoutRevisions(connected(&cluster).await);
+    backup::create(&silent, &saved.0, &CreateOptions::default(), &Progress::default()).await.unwrap();
+
+    let (fresh, callers) = start(1).await;
+    let restored = saved.restore(&fresh, "_etcd", false).await.unwrap();
+    assert!(revision(&callers[0]).await.unsigned_abs() > AHEAD);
+    assert_eq!(restored.warnings.len(), 1, "{:?}", restored.warnings);
 }
 
 #[tokio::test(start_paused = true)]
