@@ -183,9 +183,9 @@ catalogue! {
     LOG_LINES_LOST_TOTAL: counter = "meridian_log_lines_lost_total";
     /// Always 1. Label `version`: the version of this binary, with the commit if it is known.
     BUILD_INFO: gauge = "meridian_build_info";
-    /// Memory that the process has in RAM, with its code. Only on Linux.
+    /// Memory that the process has in RAM, with its code.
     PROCESS_RESIDENT_MEMORY_BYTES: gauge = "process_resident_memory_bytes";
-    /// Address space of the process. Only on Linux.
+    /// Address space of the process.
     PROCESS_VIRTUAL_MEMORY_BYTES: gauge = "process_virtual_memory_bytes";
     /// Threads of the process. Only on Linux.
     PROCESS_THREADS: gauge = "process_threads";
