@@ -144,7 +144,9 @@ began() {
     local line fields LC_ALL=C # the name of the program can end in the middle of a letter
     { read -r line <"/proc/$1/stat"; } 2>/dev/null || return 0
     read -r -a fields <<<"${line##*) }"
-    [ "${fields[0]}" = Z ] || printf '%s\n' "${fields[19]}"
+    # The first thread can be a zombie while other threads still hold the ports and the data directory.
+    local state=${fields[0]} threads=${fields[17]}
+    [[ $state = Z && $threads -le 1 ]] || printf '%s\n' "${fields[19]}"
   elif ! ps -o lstart= -p "$1" 2>/dev/null && kill -0 "$1" 2>/dev/null; then
     echo unknown # ps needs /proc too, or is missing
   fi

@@ -251,3 +251,36 @@ fn a_program_with_an_odd_name_is_found_again_and_quoted() {
     assert!(String::from_utf8_lossy(&tried.stdout).contains("world"), "{tried:?}");
     assert!(script.ok(&["status"]).contains("runs, pid"));
 }
+
+/// On a busy machine, the threads of a killed node end at different times. `start` would find its ports taken.
+#[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux, for /proc")]
+async fn a_process_runs_until_its_last_thread_has_ended() {
+    const SOURCE: &str = "#include <pthread.h>
+        #include <unistd.h>
+        static void *rest(void *none) { sleep(600); return none; }
+        int main(void) { pthread_t other; pthread_create(&other, 0, rest, 0); pthread_exit(0); }";
+    let script = Script { dir: tempfile::tempdir().unwrap(), ports: Ports::reserve() };
+    fs::write(script.dir.path().join("main.c"), SOURCE).unwrap();
+    assert!(Command::new("cc").args(["-pthread", "main.c"]).current_dir(&script.dir).status().unwrap().success());
+
+    let mut process = Command::new(script.dir.path().join("a.out")).spawn().unwrap();
+    let pid = process.id();
+    let began = eventually(PATIENCE, "the first thread has ended", || async {
+        let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap();
+        let (_, fields) = stat.split_once(") Z ").ok_or_else(|| stat.clone())?;
+        Ok(fields.split(' ').nth(18).unwrap().to_owned())
+    })
+    .await;
+
+    fs::create_dir_all(script.cluster().join("n1")).unwrap();
+    fs::write(script.cluster().join("settings"), format!("nodes=1\nreplicas=1\nbase_port={}\n", script.ports.port(0)))
+        .unwrap();
+    fs::write(script.cluster().join("n1/pid"), format!("{pid}\n{began}\n")).unwrap();
+    script.ok(&["kill", "1"]);
+
+    let has_ended = process.try_wait().unwrap().is_some();
+    process.kill().unwrap();
+    process.wait().unwrap();
+    assert!(has_ended);
+}
