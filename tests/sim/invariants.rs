@@ -18,8 +18,8 @@ use crate::{
 };
 use meridian_base::key::{DRIVER, NodeId, PartitionId, ReplicaId, VERSION_COUNTER_BITS};
 use meridian_node::Node;
-use meridian_placement::Map;
-use meridian_raft::{Compactions, Group, Machine, Role, Status};
+use meridian_placement::{Map, State};
+use meridian_raft::{Compactions, Group, LogPosition, Machine, Role, Status};
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
@@ -48,6 +48,8 @@ struct Seen {
     received: BTreeMap<Life, u64>,
     /// By node and life.
     compactions: BTreeMap<(u64, u64), Compactions>,
+    /// The last digest of the driver's state, by node and life.
+    drivers: BTreeMap<(u64, u64), (LogPosition, u64)>,
     /// For each log index, the term of its entry and the digest of the state after it.
     states: BTreeMap<(PartitionId, u64), (u64, u64)>,
     /// Partitions with versions in the future.
@@ -91,7 +93,7 @@ fn look(world: &World, seen: &mut Seen, failures: &Failures) {
             world.note_owned(&map);
         }
         if let Some(group) = life.node.driver_group() {
-            let (at, digest) = group.read(|m, at| (at, fnv(1, &m.state().encode())));
+            let (at, digest) = group.read(|m, at| (at, seen.digest_of_driver((n, lives), at, m.state())));
             seen.look_at_group(world, &group, lives, (at.index, at.term, digest), failures);
         }
         seen.count_compactions(world, (n, lives), life.node.compactions());
@@ -108,7 +110,7 @@ fn look(world: &World, seen: &mut Seen, failures: &Failures) {
             let replica = Some(partition.group().replica());
             let has_it =
                 |map: &Map| map.partition(partition.id).and_then(|known| known.replica_on(NodeId(n))) == replica;
-            if has_it(&map) && !has_it(&saved) && map.partition_table()[&partition.id].epoch.bounds == 1 {
+            if !has_it(&saved) && has_it(&map) && map.partition_table()[&partition.id].epoch.bounds == 1 {
                 failures.add(Failure::new("replica-not-saved", format!("{} on node {n}", partition.id)));
             }
             let (at, digest) = partition.group().read(|m, at| (at, m.store().digest()));
@@ -140,6 +142,17 @@ fn relies_on_own_clock<M: Machine>(node: &Node, group: &Group<M>) -> bool {
 }
 
 impl Seen {
+    /// Encoding is slow, so this encodes the state only if its log position has changed.
+    fn digest_of_driver(&mut self, life: (u64, u64), at: LogPosition, state: &State) -> u64 {
+        if let Some((_, digest)) = self.drivers.get(&life).filter(|(known, _)| *known == at) {
+            return *digest;
+        }
+
+        let digest = fnv(1, &state.encode());
+        self.drivers.insert(life, (at, digest));
+        digest
+    }
+
     fn count_compactions(&mut self, world: &World, life: (u64, u64), now: Compactions) {
         let before = self.compactions.insert(life, now).unwrap_or_default();
         (before.for_budget..now.for_budget).for_each(|_| world.count("budget/snapshots"));
@@ -190,14 +203,15 @@ impl Seen {
         for _ in self.received.insert((id, me.id, lives), received).unwrap_or(0).min(received)..received {
             world.count("snapshot-installs");
         }
-        if let Some(before) = self.lives.insert((id, me.id, lives), status.clone()) {
-            let has_unapplied = before.applied.index > status.applied.index && !self.tampered.contains(&id);
-            if before.term > status.term || has_unapplied {
-                failures.add(Failure::new("went-back", format!("{id} {me:?}: {before:?}, then {status:?}")));
-            }
-            if status.asleep != before.asleep {
-                world.count(if status.asleep { "fell-asleep" } else { "woke" });
-            }
+
+        let before = self.lives.entry((id, me.id, lives)).or_insert_with(|| status.clone());
+        let has_unapplied = before.applied.index > status.applied.index && !self.tampered.contains(&id);
+        if before.term > status.term || has_unapplied {
+            failures.add(Failure::new("went-back", format!("{id} {me:?}: {before:?}, then {status:?}")));
         }
+        if status.asleep != before.asleep {
+            world.count(if status.asleep { "fell-asleep" } else { "woke" });
+        }
+        *before = status;
     }
 }
