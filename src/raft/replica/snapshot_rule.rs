@@ -14,6 +14,10 @@
 //! | is on a scarce disk | 1/4, and 1/16 if it is idle | only a snapshot frees room, so 1 MiB is enough |
 //! | is on a full disk | 1/64 | the same, and 32 KiB are enough |
 //!
+//! The log of a replica that only grows never catches up with its rows, and one core would replay all of it at a start. So from
+//! [`LONG_DEBT_BYTES`] on, a debt as large as the stored snapshot is enough. Each of these snapshots is twice as large as the
+//! last, so together they write a loaded row at most twice.
+//!
 //! # The budget of the node
 //!
 //! A thousand small partitions would each stay below `snapshot_bytes`, and keep gigabytes together. So the sum of all debts has
@@ -29,6 +33,9 @@ const ENTRY_COST_BYTES: u64 = 896;
 
 /// While the node's log is short, a replica that is written to waits for a debt of this many times its rows.
 const CHEAP_TIMES: u64 = 16;
+
+/// One core replays this much log in about ten seconds. It reads a snapshot of the same rows three times as fast.
+const LONG_DEBT_BYTES: u64 = 1 << 30;
 
 /// A quiet node's debt may be its rows divided by this, and a little more. A start reads the log twice, and its files have up
 /// to half as much again. So the start reads less than one and a half times the rows.
@@ -172,7 +179,9 @@ fn is_large(config: &RaftConfig, room: Room, replica: &ReplicaFacts, is_log_shor
         (Room::Scarce, true) => (config.snapshot_bytes.min(1 << 20), 16),
         (Room::Full, _) => (config.snapshot_bytes.min(32 << 10), 64),
     };
-    debt.bytes() >= least.max(1) && debt.cost() >= debt.rows / part
+
+    let is_long = debt.bytes() >= debt.stored.max(LONG_DEBT_BYTES);
+    debt.bytes() >= least.max(1) && (is_long || debt.cost() >= debt.rows / part)
 }
 
 /// Whether the debts of a node exceed its budget.
@@ -291,6 +300,18 @@ mod tests {
         for (name, node, replica, expected) in cases {
             assert_eq!(!due(&config(), node, &[replica]).is_empty(), expected, "{name}");
         }
+    }
+
+    #[test]
+    fn a_large_load_takes_a_snapshot_whenever_the_rows_have_doubled() {
+        let mut snapshots = Vec::new();
+        for rows in 1..=6 << 10 {
+            let stored = snapshots.last().copied().unwrap_or(0);
+            if !due(&config(), BUSY, &[written(rows, stored, rows - stored)]).is_empty() {
+                snapshots.push(rows);
+            }
+        }
+        assert_eq!(snapshots, [256, 1_280, 2_560, 5_120]);
     }
 
     #[test]
