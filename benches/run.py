@@ -20,7 +20,7 @@ from pathlib import Path
 
 from figures import page, programs
 from figures.programs import ROOT, WORK
-from figures.steps import STEPS, Json, freeze_and_transfers, short_ranges, throughput
+from figures.steps import STEPS, Json, freeze_and_transfers, large_node, short_ranges, throughput
 
 # The results that the pages show.
 PUBLISHED = ROOT / "benches/figures/results.json"
@@ -92,6 +92,7 @@ def main() -> int:
     mode.add_argument("--short-ranges", type=executable, metavar="PROGRAM", help="only this step, with this program")
     mode.add_argument("--freeze-and-transfers", type=executable, metavar="PROGRAM", help="the same for this step")
     mode.add_argument("--throughput", type=executable, metavar="PROGRAM", help="the same for this step")
+    mode.add_argument("--large", type=executable, metavar="PROGRAM", help="the same for this step")
     parser.add_argument("--client", type=executable, help="for a single step: benches/compare, if it is built already")
     options = parser.parse_args()
     if options.client and not (options.short_ranges or options.throughput):
@@ -105,6 +106,8 @@ def main() -> int:
             measure_alone("freeze-and-transfers", freeze_and_transfers, options.freeze_and_transfers)
         elif options.throughput:
             measure_alone("throughput", partial(throughput, client=options.client), options.throughput)
+        elif options.large:
+            measure_alone("large", large_node, options.large)
         else:
             publish(json.loads(PUBLISHED.read_text()) if options.pages else measure(options.again))
     except (subprocess.CalledProcessError, programs.Failure) as error:

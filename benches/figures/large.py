@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, TypeVar
 
-from figures.programs import WORK, Failure, version_of
+from figures.programs import WORK, Failure
 from figures.servers import Node, Valkey
 
 Figures = dict[str, float]
@@ -125,7 +125,6 @@ def measure(meridian: Path, valkey: Path, rows: int) -> dict[str, Any]:
     """Measures starts with `rows` rows and with a tenth of them, and memory with the tenth."""
     tenth = rows // 10
     return {
-        "releases": {"Meridian": version_of(meridian), "Valkey": version_of(valkey)},
         "starts": {str(count): starts(meridian, valkey, count) for count in (rows, tenth)},
         "memory": memories(meridian, valkey, tenth),
     }

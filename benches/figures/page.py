@@ -158,8 +158,8 @@ def starts(results: Json) -> str:
             figures = [number(each[column], 2 if column.endswith(" s") else 3) for column in columns]
             rows.append([f"{int(count) / 1e6:g} million, {state}", *figures])
     head = ["rows loaded, and state", "rows, MiB", "files", "read", "memory before", "peak", "CPU, s"]
-    releases = " and ".join(f"{name} {version}" for name, version in results["large"]["releases"].items())
-    return f"{table(head, rows)}\n\nThis section is of {releases}."
+    known = results["large"]["facts"]
+    return f"{table(head, rows)}\n\nThis section is of Meridian {known['meridian']} and Valkey {known['valkey']}."
 
 
 def large_memory(results: Json) -> str:

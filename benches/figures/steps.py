@@ -106,6 +106,11 @@ def memory() -> Json:
     }
 
 
+def large_node(program: Path = MERIDIAN) -> Json:
+    """This step can run alone, so it has facts of its own."""
+    return {"facts": programs.facts(program), **large.measure(program, VALKEY, large.ROWS)}
+
+
 def library(*command: str | Path) -> Json:
     """Runs a program of benches/clients against a new cluster, with as many rows and partitions as `compare` has."""
     addresses = ",".join(f"127.0.0.1:{CLIENT_PORT + node}" for node in range(3))
@@ -166,7 +171,7 @@ STEPS: dict[str, Callable[[], Json]] = {
     "throughput": throughput,
     "short-ranges": short_ranges,
     "memory": memory,
-    "large": partial(large.measure, MERIDIAN, VALKEY, large.ROWS),
+    "large": large_node,
     "libraries": libraries,
     "etcd-client": etcd_client,
     "failover": partial(networks, f"kill kill-regions {FAILOVER_FLAGS}"),
