@@ -17,7 +17,7 @@
 //!
 //! How to add a format that older releases cannot read:
 //!
-//! 1. It belongs to level 7, because level 6 is released.
+//! 1. It belongs to level 8, because level 7 is released.
 //! 2. Where it would be proposed or sent, call [`ClusterLevel::require`]. The user then reads what to do.
 //! 3. Reading needs no check: a release reads all formats of the levels that it knows.
 

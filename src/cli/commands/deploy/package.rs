@@ -105,7 +105,7 @@ impl Package {
 /// Refuses a program that cannot run in a cluster with this feature level. `version` is the output of `meridian version`.
 pub(super) fn check_release(version: &str, feature_level: u32) -> anyhow::Result<()> {
     let release = version.strip_prefix("meridian ").context("the package is not Meridian")?;
-    let levels = [("0.1.", 1), ("0.2.", 2), ("0.3.", 3), ("0.4.", 4), ("0.5.", 5), ("0.6.", 6)];
+    let levels = [("0.1.", 1), ("0.2.", 2), ("0.3.", 3), ("0.4.", 4), ("0.5.", 5), ("0.6.", 6), ("0.7.", 7)];
     if levels.iter().any(|(prefix, level)| release.starts_with(prefix) && *level < feature_level) {
         bail!("there is no way back to {release}, because the cluster has feature level {feature_level}");
     }
