@@ -77,7 +77,11 @@ pub(crate) async fn start(
         }
         servers.start(format!("n{index}"), dir, command)?;
     }
-    let client = ready(&mut servers, async || connect(addresses.clone()).await).await?;
+    // `init` refuses if a node is silent for five seconds.
+    for address in &addresses {
+        ready(&mut servers, async || connect(vec![address.clone()]).await).await?;
+    }
+    let client = connect(addresses.clone()).await?;
     client.admin().init(REPLICAS as u32).await.context("forming the cluster")?;
     ready(&mut servers, async || is_whole(&addresses).await).await?;
     let split_at = (1..partitions).map(|n| key_of(n * rows / partitions)).collect();

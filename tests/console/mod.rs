@@ -7,11 +7,11 @@
 //! folder. `SHOTS=FOLDER cargo test --test binary console:: -- --ignored` keeps a picture of every page.
 
 use crate::processes::{
-    fleet::meridian,
+    fleet::{meridian, patient_client},
     turns::{self, Share},
 };
 use meridian::{
-    client::{Client, Consistency, Guard},
+    client::{Consistency, Guard},
     node::config::NodeConfig,
     proto::v1::{self, Right},
     server::dev::{DevCluster, DevConfig, Switch},
@@ -52,7 +52,7 @@ const HARMFUL: &[&str] = &["<img src=x onerror=hacked=1>", "\"'><script>hacked=1
 
 /// Returns the lock that it has taken.
 async fn fill(cluster: &DevCluster) -> Guard {
-    let client = Client::connect(cluster.addresses()).await.unwrap();
+    let client = patient_client(cluster.addresses()).connect().await.unwrap();
     let rows = client.keyspace("default");
     for text in HARMFUL {
         rows.put(format!("bad/{text}"), *text).await.unwrap();
@@ -77,7 +77,7 @@ async fn fill(cluster: &DevCluster) -> Guard {
 
 /// Two keyspaces with more pages than the console has buttons: 600 folders of 17 rows, and some odd keys.
 async fn fill_folders(cluster: &DevCluster) {
-    let client = Client::connect(cluster.addresses()).await.unwrap();
+    let client = patient_client(cluster.addresses()).connect().await.unwrap();
     let mut keys: Vec<Vec<u8>> = (0..10_200).map(|row| format!("day/{:03}/{row:05}", row / 17).into()).collect();
     keys.extend([b"job:1".into(), b"job:2".into(), b"\xff/raw".into()]);
     for (name, layout, partitions) in [("files", v1::Layout::Ordered, 1), ("hashed", v1::Layout::Hashed, 2)] {
@@ -105,7 +105,7 @@ async fn start_closed(data: &Path) -> (DevCluster, String) {
     let template = NodeConfig { tls_dir: Some(data.join("certs/node")), ..NodeConfig::default() };
     let config = DevConfig { nodes: 1, replicas: 1, template, ..DevConfig::default() };
     let cluster = DevCluster::start(config).await.unwrap();
-    let admin = Client::builder(cluster.addresses()).tls_dir(data.join("certs/node")).connect().await.unwrap();
+    let admin = patient_client(cluster.addresses()).tls_dir(data.join("certs/node")).connect().await.unwrap();
     let grant = v1::Grant { right: Right::Read as i32, keyspace: "default".to_owned(), ..Default::default() };
     let token = v1::UserToken { id: "1".to_owned(), sha256: Sha256::digest("2").to_vec().into(), ..Default::default() };
     let user = v1::User { grants: vec![grant], tokens: vec![token], ..Default::default() };
@@ -154,7 +154,7 @@ async fn every_page_works_in_a_browser() {
                     "fill" => locks.push(fill(&cluster).await),
                     "fill folders" => fill_folders(&cluster).await,
                     "make a store" => {
-                        let admin = Client::connect(cluster.addresses()).await.unwrap().admin();
+                        let admin = patient_client(cluster.addresses()).connect().await.unwrap().admin();
                         admin
                             .create_keyspace(v1::CreateKeyspaceRequest {
                                 name: "_etcd.t1".into(),
@@ -165,7 +165,8 @@ async fn every_page_works_in_a_browser() {
                         admin.advance_etcd_store("_etcd.t1", 4_711).await.unwrap();
                     }
                     "drop the store" => {
-                        _ = Client::connect(cluster.addresses())
+                        _ = patient_client(cluster.addresses())
+                            .connect()
                             .await
                             .unwrap()
                             .admin()

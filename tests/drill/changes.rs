@@ -3,7 +3,7 @@
 
 use crate::processes::{
     etcd_json::{call, post},
-    fleet::{PATIENCE, Ports, eventually, meridian},
+    fleet::{PATIENCE, Ports, eventually, meridian, patient_client},
     turns::{self, Share, Turn},
 };
 use meridian::{
@@ -74,7 +74,7 @@ impl Setup {
         let cluster = start_cluster(&ports, &dir).await;
         let keyspace = String::new();
         let mut setup = Self { cluster, driver: 0, far: 0, keyspace, ports, _dir: dir, _turn: turn };
-        let admin = Client::connect(setup.cluster.addresses()).await.unwrap().admin();
+        let admin = patient_client(setup.cluster.addresses()).connect().await.unwrap().admin();
         for number in 0..20 {
             setup.keyspace = format!("orders{number}");
             setup.ok(0, "keyspace create NAME");

@@ -174,7 +174,7 @@ impl Cluster {
     /// The client library, with the addresses of all running nodes.
     pub(crate) async fn client(&self) -> Client {
         let running = self.running().into_iter().map(|index| self.dev.addresses()[index].clone());
-        Client::connect(running).await.unwrap()
+        Client::builder(running).connect_deadline(PATIENCE).connect().await.unwrap()
     }
 
     pub(crate) async fn channel(&self, index: usize) -> Channel {

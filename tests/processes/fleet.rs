@@ -5,7 +5,7 @@
 //! * the processes end with the test, even if it fails.
 
 use super::turns::{self, Share, Turn};
-use meridian::client::Client;
+use meridian::client::{Builder, Client};
 use rustix::process::{Pid, Signal, kill_process};
 use std::{
     fs::{self, File},
@@ -16,7 +16,10 @@ use std::{
     time::Duration,
 };
 use tempfile::TempDir;
-use tokio::time::{Instant, sleep};
+use tokio::{
+    net::TcpStream,
+    time::{Instant, sleep},
+};
 
 /// Most time to wait for something that has no time limit of its own.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
@@ -40,6 +43,11 @@ where
         }
         sleep(LOOK_EVERY).await;
     }
+}
+
+/// A client that waits for a slow node when it connects. Its calls have the default deadline.
+pub(crate) fn patient_client(addresses: impl IntoIterator<Item = impl Into<String>>) -> Builder {
+    Client::builder(addresses).connect_deadline(PATIENCE)
 }
 
 /// A block of ports, reserved by a lock file. Operating systems assign higher ports by themselves, so no other process
@@ -107,15 +115,20 @@ pub(crate) struct Fleet {
 impl Fleet {
     /// Starts and forms a cluster, and waits until it is healthy. `settings` are additional flags for every node.
     pub(crate) async fn start(nodes: usize, settings: &[&str]) -> Self {
-        let fleet = Self::unformed(nodes, settings).await;
-        let formed = fleet.client().await.admin().init(nodes.min(3) as u32).await.unwrap();
-        assert!(formed.created);
-        fleet.healthy().await;
+        let fleet = Self::spawn(nodes, settings).await;
+        fleet.form().await;
         fleet
     }
 
-    /// Starts nodes that do not form a cluster yet.
+    /// Starts nodes that do not form a cluster yet, and waits until all of them listen.
     pub(crate) async fn unformed(nodes: usize, settings: &[&str]) -> Self {
+        let fleet = Self::spawn(nodes, settings).await;
+        fleet.listening().await;
+        fleet
+    }
+
+    /// Starts the processes, and does not wait for them.
+    pub(crate) async fn spawn(nodes: usize, settings: &[&str]) -> Self {
         let turn = turns::take(Share::HalfCore).await;
         let mut fleet = Self {
             dir: tempfile::tempdir().unwrap(),
@@ -126,6 +139,26 @@ impl Fleet {
         };
         fleet.start_all();
         fleet
+    }
+
+    /// Forms the cluster, and waits until it is healthy.
+    pub(crate) async fn form(&self) {
+        self.listening().await;
+        let admin = self.client().await.admin().within(PATIENCE);
+        assert!(admin.init(self.nodes.len().min(3) as u32).await.unwrap().created);
+        self.healthy().await;
+    }
+
+    /// Waits until every node that runs accepts connections. `init` refuses if one is silent for five seconds, because that node
+    /// may have the rows of a cluster.
+    pub(crate) async fn listening(&self) {
+        for index in (0..self.nodes.len()).filter(|index| self.nodes[*index].is_some()) {
+            let address = self.address(index);
+            eventually(PATIENCE, &format!("{address} listens"), || async {
+                TcpStream::connect(&address).await.map(drop).map_err(|error| error.to_string())
+            })
+            .await;
+        }
     }
 
     /// Starts every node that does not run.
@@ -149,7 +182,6 @@ impl Fleet {
     }
 
     /// Starts a node by a program that gets the node's command as its last arguments.
-    #[cfg(target_os = "linux")]
     pub(crate) fn start_through(&mut self, index: usize, wrapper: &mut Command) {
         let node = self.command(index);
         let log = File::options().append(true).open(self.log(index)).unwrap();
@@ -218,7 +250,7 @@ impl Fleet {
 
     /// A client that was told these addresses.
     pub(crate) async fn client_of(&self, addresses: Vec<String>) -> Client {
-        Client::builder(addresses).connect_deadline(PATIENCE).connect().await.unwrap()
+        patient_client(addresses).connect().await.unwrap()
     }
 
     /// The process id of a node.

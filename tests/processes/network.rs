@@ -2,7 +2,7 @@
 
 use super::{
     advice::command_in,
-    fleet::{Fleet, PATIENCE, eventually, meridian},
+    fleet::{Fleet, PATIENCE, eventually, meridian, patient_client},
     membership::replace::copy,
     storage::host::shows,
 };
@@ -10,7 +10,7 @@ use bytes::Bytes;
 use futures_util::TryStreamExt as _;
 use http::Request;
 use meridian::{
-    client::{Builder, Client, ErrorKind},
+    client::{Builder, ErrorKind},
     node::config::HTTP_PORT_OFFSET,
     proto::v1,
     tls::{Certificates, NODE_NAME, Paths, Protocol},
@@ -66,7 +66,7 @@ impl Encrypted {
     }
 
     fn builder(&self) -> Builder {
-        Client::builder(self.fleet.addresses()).connect_deadline(PATIENCE).deadline(PATIENCE)
+        patient_client(self.fleet.addresses()).deadline(PATIENCE)
     }
 
     /// Runs a command that has a node certificate. Returns its standard output.

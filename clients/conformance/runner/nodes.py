@@ -36,6 +36,12 @@ def eventually(holds: Callable[[], object], what: str) -> None:
         time.sleep(0.05)
 
 
+def is_listening(address: str) -> bool:
+    host, _, port = address.rpartition(":")
+    with socket.socket() as probe:
+        return probe.connect_ex((host, int(port))) == 0
+
+
 def fetch(url: str) -> str:
     with build_opener(ProxyHandler({})).open(url, timeout=PATIENCE) as answer:
         return str(answer.read(), "utf-8")
@@ -62,6 +68,8 @@ class Nodes(ExitStack):
         try:
             for node in range(len(self.listens)):
                 self.start(node)
+            # `init` refuses if a node is silent for five seconds, because that node may have the rows of a cluster.
+            eventually(lambda: all(map(is_listening, self.listens)), "all nodes listen")
             self.run("init", "--replicas", len(self.listens))
             self.wait_until_ready()
         except BaseException:

@@ -2,7 +2,7 @@
 
 use super::{
     etcd_json,
-    fleet::{PATIENCE, Ports, eventually},
+    fleet::{PATIENCE, Ports, eventually, patient_client},
     turns::{self, Share},
 };
 use meridian::client::Client;
@@ -158,7 +158,7 @@ async fn a_roll_changes_the_program_of_each_node_and_no_request_fails() {
         assert!(output.status.success(), "{words:?}: {}", String::from_utf8_lossy(&output.stderr));
     };
     ok(&old, &["up", "--nodes", "3", "--replicas", "3", "--base-port", &script.ports.port(0).to_string()]);
-    let client = Client::builder((0..3).map(|node| script.ports.address(node))).connect_deadline(PATIENCE);
+    let client = patient_client((0..3).map(|node| script.ports.address(node)));
     let (stop, stopped) = watch::channel(false);
     let requests = meridian::env::spawn(use_rows(client.connect().await.unwrap(), stopped));
 

@@ -1,10 +1,10 @@
 //! An address is no identity: nodes change theirs, some cannot be reached at theirs, and other clusters get them.
 
 use super::{
-    fleet::{Fleet, PATIENCE, eventually, meridian},
+    fleet::{Fleet, PATIENCE, eventually, meridian, patient_client},
     identity::ids,
 };
-use meridian::client::{Client, Reason};
+use meridian::client::Reason;
 use std::{
     fs,
     io::{BufRead as _, BufReader, Write as _},
@@ -65,7 +65,7 @@ async fn a_node_that_cannot_be_called_back_is_not_admitted() {
     fleet.kill_all();
     let closed = fleet.address(9);
     fleet.start_alone(0, &[]);
-    fleet.client().await.admin().init(1).await.unwrap();
+    fleet.client().await.admin().within(PATIENCE).init(1).await.unwrap();
     fleet.start_alone(1, &["--join", &fleet.address(0), "--advertise", &closed]);
     for index in [0, 1] {
         logged(&fleet, index, &format!("cannot call the node back ({closed}: connection refused)")).await;
@@ -104,6 +104,7 @@ async fn commands_through_a_tunnel_leave_the_cluster_on_its_near_side_alone() {
     let [laptop, tunnel] = [0, 1].map(|index| fleet.address(index));
     fleet.start_alone(0, &[]);
     fleet.start_alone(1, &["--advertise", &laptop]);
+    fleet.listening().await;
     let run = |at: &str, line: &str| {
         let options = ["--endpoints", at, "--deadline", "30s", "-o", "plain"];
         let output = meridian().args(line.split(' ')).args(options).output().unwrap();
@@ -120,7 +121,7 @@ async fn commands_through_a_tunnel_leave_the_cluster_on_its_near_side_alone() {
     let server = fleet.client_of(vec![tunnel.clone()]).await.cluster_id().unwrap();
     let refused = run(&laptop, &format!("kv del --all --cluster-id {server}"));
     assert!(refused.contains("CLUSTER_MISMATCH"), "{refused}");
-    let client = Client::builder([&laptop, &tunnel]).cluster_id(&server).connect().await.unwrap();
+    let client = patient_client([&laptop, &tunnel]).cluster_id(&server).connect().await.unwrap();
     assert_eq!(client.admin().status().await.unwrap().cluster_id, server);
     assert_eq!(run(&laptop, "kv get who"), "laptop");
     let mixed = run(&format!("{tunnel},{laptop}"), "bench put --unary --seconds 1 --keyspace default");
@@ -140,7 +141,7 @@ async fn a_client_and_a_shell_do_not_follow_a_cluster_that_is_formed_anew() {
     fleet.kill_all();
     fs::remove_dir_all(fleet.data(0)).unwrap();
     fleet.start_all();
-    fleet.client().await.admin().init(1).await.unwrap();
+    fleet.client().await.admin().within(PATIENCE).init(1).await.unwrap();
 
     eventually(PATIENCE, "the reason", || async {
         let error = client.keyspace("default").put("k", "new").await.unwrap_err();

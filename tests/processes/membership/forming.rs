@@ -5,7 +5,7 @@ use super::{
     identity::ids,
 };
 use meridian::node::config::HTTP_PORT_OFFSET;
-use std::{fs, net::SocketAddr};
+use std::{fs, net::SocketAddr, process::Command};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpStream,
@@ -89,4 +89,15 @@ async fn nodes_with_rows_stay_in_their_cluster_whatever_a_stranger_says() {
     .await;
     assert_eq!(fleet.client().await.keyspace("default").get("k").await.unwrap().unwrap().value, "v");
     assert_eq!(ids(&stranger).await.len(), 1);
+}
+
+/// On a busy machine, one node can start long after the others.
+#[tokio::test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
+async fn the_test_bed_waits_for_a_node_that_starts_late() {
+    let mut fleet = Fleet::spawn(3, &[]).await;
+    fleet.kill([2]);
+    // `init` waits five seconds for a silent node.
+    fleet.start_through(2, Command::new("sh").args(["-c", r#"sleep 8; exec "$@""#, "sh"]));
+    fleet.form().await;
 }

@@ -138,7 +138,8 @@ async fn an_old_copy_that_lacks_acknowledged_entries_is_refused() {
 async fn inits_at_the_same_moment_form_one_cluster() {
     let fleet = Fleet::unformed(3, &[]).await;
     let clients = join_all(fleet.addresses().into_iter().map(|address| fleet.client_of(vec![address]))).await;
-    let replies = join_all(clients.iter().map(async |client| client.admin().init(3).await.unwrap())).await;
+    let replies =
+        join_all(clients.iter().map(async |client| client.admin().within(PATIENCE).init(3).await.unwrap())).await;
     assert_eq!(replies.iter().filter(|reply| reply.created).count(), 1, "{replies:?}");
     assert!(replies.iter().all(|reply| reply.cluster_id == replies[0].cluster_id), "{replies:?}");
     fleet.healthy().await;

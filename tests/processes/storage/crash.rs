@@ -1,8 +1,8 @@
 //! Acknowledged writes survive kill -9.
 
-use super::fleet::{Fleet, PATIENCE, eventually};
+use super::fleet::{Fleet, PATIENCE, eventually, patient_client};
 use futures_util::{StreamExt as _, stream};
-use meridian::client::{Client, Keyspace, RawKeys};
+use meridian::client::{Keyspace, RawKeys};
 use std::{
     collections::BTreeMap,
     sync::{
@@ -165,7 +165,7 @@ async fn acknowledged_writes_survive_kill_9_of_all_nodes_and_no_increment_is_app
 #[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn no_call_fails_after_the_leader_is_killed() {
     let mut fleet = Fleet::start(3, &[]).await;
-    let client = Client::builder(fleet.addresses()).deadline(PATIENCE).connect().await.unwrap();
+    let client = patient_client(fleet.addresses()).deadline(PATIENCE).connect().await.unwrap();
     let rows = client.keyspace("default");
     rows.put("k", "before").await.unwrap();
     let leader = {

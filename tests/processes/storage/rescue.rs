@@ -1,9 +1,9 @@
 //! Ways out when a cluster cannot go on: `meridian cluster recover`, and `meridian backup create --data`.
 
-use super::fleet::{Fleet, PATIENCE, eventually, meridian, refused};
+use super::fleet::{Fleet, PATIENCE, eventually, meridian, patient_client, refused};
 use crate::processes::advice::command_in;
 use meridian::{
-    client::{Client, ErrorKind},
+    client::ErrorKind,
     proto::{
         internal::{DigestsRequest, internode_client::InternodeClient},
         v1,
@@ -91,7 +91,7 @@ async fn a_cluster_continues_from_the_one_node_that_is_left() {
     let client = fleet.client().await;
     has_all_rows(&fleet).await;
     client.keyspace("hashed").put("001", "after").await.unwrap();
-    let shop = Client::builder(fleet.addresses()).token(token).connect().await.unwrap();
+    let shop = patient_client(fleet.addresses()).token(token).connect().await.unwrap();
     assert_eq!(shop.keyspace("hashed").get("001").await.unwrap().unwrap().value, "after");
     assert_eq!(shop.keyspace("hashed").delete("001").await.unwrap_err().kind(), ErrorKind::PermissionDenied);
 
@@ -129,7 +129,7 @@ async fn the_directory_of_a_killed_node_becomes_a_backup() {
     let fleet = Fleet::start(1, &[]).await;
     fleet.ok(&["backup", "restore", folder, "--users"]);
     has_all_rows(&fleet).await;
-    let shop = Client::builder(fleet.addresses()).token(token).connect().await.unwrap();
+    let shop = patient_client(fleet.addresses()).token(token).connect().await.unwrap();
     assert!(shop.keyspace("hashed").get("001").await.unwrap().is_some());
 }
 
