@@ -3,12 +3,14 @@
 
 use super::{
     commands::{NewNode, has_values_of, json_lines},
-    copy, etcd_json, fourth,
+    copy, etcd_json,
+    fleet::patient_client,
+    fourth,
     recorded::RELEASES,
     release,
 };
 use meridian::{
-    client::{Client, ErrorKind},
+    client::ErrorKind,
     env::{Clock as _, SystemClock},
 };
 use serde::Deserialize;
@@ -95,6 +97,16 @@ async fn encrypted_backups_of_the_sixth_release_are_restored() {
     is_restored("0.6", "encrypted --key key").await;
 }
 
+#[tokio::test]
+async fn backups_of_the_seventh_release_are_restored() {
+    is_restored("0.7", "plain").await;
+}
+
+#[tokio::test]
+async fn encrypted_backups_of_the_seventh_release_are_restored() {
+    is_restored("0.7", "encrypted --key key").await;
+}
+
 /// Starts a node beside a copy of the backups of a release.
 fn beside_backups(name: &str) -> (NewNode, Fourth) {
     let node = NewNode::start(true);
@@ -161,11 +173,12 @@ async fn is_restored(name: &str, target: &str) {
     assert_eq!(store["kvs"], expected.etcd);
     let revision: u64 = store["header"]["revision"].as_str().unwrap().parse().unwrap();
     assert!(name > "0.6" || revision > 200_000_000_000_000, "{name} may have restored it to a higher one: {revision}");
-    let user = Client::builder([node.address()]).token(&expected.token).connect().await.unwrap();
+    let user = patient_client([node.address()]).token(&expected.token).connect().await.unwrap();
     assert!(user.keyspace("names").get("a").await.unwrap().is_some());
     assert_eq!(user.keyspace("names").put("a", "1").await.unwrap_err().kind(), ErrorKind::PermissionDenied);
     let ends = expected.ending["expires_unix_ms"].as_u64().unwrap();
-    match Client::connect([node.address()]).await.unwrap().keyspace("ending").get("row").with_expiry().await.unwrap() {
+    let client = patient_client([node.address()]).connect().await.unwrap();
+    match client.keyspace("ending").get("row").with_expiry().await.unwrap() {
         Some((_, expiry)) => assert!(expiry.at_unix_ms.unwrap().abs_diff(ends) < 60_000, "{expiry:?}, not {ends}"),
         None => assert!(SystemClock.wall_ms() >= ends, "the row is lost before its end"),
     }

@@ -1,7 +1,7 @@
 //! Commands take the options, end with the exit codes and print the JSON fields that they had in the releases.
 
 use super::{
-    fleet::{Ports, meridian},
+    fleet::{PATIENCE, Ports, meridian},
     recorded::RELEASES,
     release,
 };
@@ -131,7 +131,7 @@ impl NewNode {
             start.args(["--etcd-listen", &ports.address(2)]);
         }
         let process = start.current_dir(dir.path()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
-        let (node, deadline) = (Self { process, dir, ports }, Instant::now() + Duration::from_secs(30));
+        let (node, deadline) = (Self { process, dir, ports }, Instant::now() + PATIENCE);
         while !node.command("init --replicas 1").output().unwrap().status.success() {
             assert!(Instant::now() < deadline, "the node does not start");
             sleep(Duration::from_millis(50));
@@ -198,6 +198,11 @@ fn commands_of_the_fifth_release_answer_as_before() {
 #[test]
 fn commands_of_the_sixth_release_answer_as_before() {
     tour("0.6");
+}
+
+#[test]
+fn commands_of_the_seventh_release_answer_as_before() {
+    tour("0.7");
 }
 
 /// Runs commands of every kind against a new node, in the recorded order. `record.py` explains `&`.

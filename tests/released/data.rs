@@ -3,7 +3,7 @@
 
 use super::{
     commands, copy, fifth,
-    fleet::{Fleet, Ports, meridian},
+    fleet::{Fleet, PATIENCE, Ports, meridian, patient_client},
     fourth,
     recorded::RELEASES,
     release, sixth, third,
@@ -31,8 +31,6 @@ use tokio::time::{Instant, sleep};
 
 /// Number of nodes whose data was recorded.
 const NODES: usize = 3;
-/// How long the test waits until the cluster is ready.
-const PATIENCE: Duration = Duration::from_secs(30);
 
 /// The state of the recorded cluster when it was stopped.
 #[derive(Deserialize)]
@@ -109,6 +107,10 @@ impl Nodes {
         (0..NODES).map(|index| self.ports.address(index)).collect()
     }
 
+    pub(crate) fn etcd_address(&self, index: usize) -> String {
+        self.etcd_ports.address(index)
+    }
+
     /// The digests of all replicas, as pairs of partition and digest. An error while the cluster is not healthy.
     async fn digests(&self) -> Result<BTreeSet<(u64, u64)>, String> {
         let mut held = BTreeSet::new();
@@ -175,6 +177,11 @@ async fn data_of_the_sixth_release_is_read_completely() {
     is_read_completely("0.6").await;
 }
 
+#[tokio::test]
+async fn data_of_the_seventh_release_is_read_completely() {
+    is_read_completely("0.7").await;
+}
+
 /// Whether the recording has the things that `third.py` adds.
 fn is_third_or_later(name: &str) -> bool {
     RELEASES[2..].contains(&name)
@@ -209,7 +216,7 @@ async fn is_read_completely(name: &str) {
     let nodes = Nodes::start(dir.path(), &summary, facts.is_some());
     nodes.are_as_before(&summary).await;
     commands::answer_as_before(&recorded, &nodes.addresses().join(","));
-    let client = Client::builder(nodes.addresses()).deadline(PATIENCE).connect().await.unwrap();
+    let client = patient_client(nodes.addresses()).deadline(PATIENCE).connect().await.unwrap();
     // The file has writes with sessions, each followed by its reply.
     let mut answers = Bytes::from(fs::read(recorded.join("answers.bin")).unwrap());
     while !answers.is_empty() {
@@ -219,7 +226,7 @@ async fn is_read_completely(name: &str) {
         assert_eq!(answer(&client, request).await, without_details(before), "{text}");
     }
     if let Some(token) = &summary.token {
-        let user = Client::builder(nodes.addresses()).token(token).deadline(PATIENCE).connect().await.unwrap();
+        let user = patient_client(nodes.addresses()).token(token).deadline(PATIENCE).connect().await.unwrap();
         let names = user.keyspace("names");
         assert!(names.get("harry").await.unwrap().is_some());
         assert_eq!(names.get("olga").await.unwrap_err().kind(), ErrorKind::PermissionDenied);
@@ -228,16 +235,16 @@ async fn is_read_completely(name: &str) {
         let status = commands::json_lines(&commands::stdout_of("cluster status -o json", &nodes.addresses().join(",")));
         assert_eq!(format!("0.{}", status[0]["feature_level"]), name, "only `cluster upgrade` raises the level");
         // The second node has purged its logs, so it answers from its snapshots.
-        fourth::is_as_before(stores, &nodes.addresses().join(","), &nodes.etcd_ports.address(1)).await;
+        fourth::is_as_before(stores, &nodes.addresses().join(","), &nodes.etcd_address(1)).await;
     }
     if let Some(fifth) = &summary.fifth {
-        fifth::is_as_before(fifth, &client, &nodes.addresses().join(","), &nodes.etcd_ports.address(1)).await;
+        fifth::is_as_before(fifth, &client, &nodes.addresses().join(","), &nodes.etcd_address(1)).await;
     }
     if let Some(sixth) = &summary.sixth {
         sixth::is_as_before(sixth, &client).await;
     }
     if let Some(facts) = &facts {
-        third::is_as_before(facts, &client, &nodes.addresses().join(","), &nodes.etcd_ports.address(0)).await;
+        third::is_as_before(facts, &client, &nodes.addresses().join(","), &nodes.etcd_address(0)).await;
     }
 }
 

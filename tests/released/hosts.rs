@@ -29,7 +29,7 @@ impl Folder {
             let text = fs::read_to_string(&file).unwrap().replace("FOLDER", path.to_str().unwrap());
             fs::write(file, text).unwrap();
         }
-        fs::create_dir(path.join("meridian-cluster")).unwrap();
+        fs::create_dir_all(path.join("meridian-cluster")).unwrap();
         fs::rename(path.join("hosts.json"), path.join(STATE)).unwrap();
         // Recorded certificates would expire.
         succeeds(meridian().args(["cert", "new", "meridian-cluster/certs", "h1.test"]).current_dir(&path));
@@ -61,6 +61,30 @@ fn a_cluster_that_the_fifth_release_has_deployed_goes_on() {
 #[test]
 fn a_cluster_that_the_sixth_release_has_deployed_goes_on() {
     goes_on("0.6");
+}
+
+#[test]
+fn a_cluster_that_the_seventh_release_has_deployed_goes_on() {
+    goes_on("0.7");
+}
+
+/// h3 is an ARM machine. The folder of the cluster has a package for each processor.
+#[test]
+fn a_host_gets_the_kept_package_for_its_processor() {
+    let folder = Folder::of("0.7");
+    let facts = folder.path.join("h3.facts");
+    let installed = || {
+        let lines = fs::read_to_string(&facts).unwrap();
+        lines.lines().rev().find_map(|line| line.strip_prefix("installed ")).map(str::to_owned)
+    };
+    let recorded = installed().unwrap();
+    assert_eq!(folder.json(STATE)["package"]["others"][0]["digest"], recorded);
+
+    let lines = fs::read_to_string(&facts).unwrap();
+    fs::write(&facts, lines.replace(&format!("installed {recorded}\n"), "")).unwrap();
+    assert_eq!(installed(), None);
+    folder.deploy("roll");
+    assert_eq!(installed(), Some(recorded));
 }
 
 fn goes_on(name: &str) {

@@ -14,6 +14,7 @@ mod messages;
 #[allow(dead_code, unused_qualifications, clippy::all, clippy::large_futures, reason = "they only have to compile")]
 mod programs;
 mod recorded;
+mod seventh;
 mod sixth;
 mod start;
 mod third;

@@ -5,10 +5,14 @@
 mod basics_1;
 #[path = "0.2/examples/basics.rs"]
 mod basics_2;
+#[path = "0.7/examples/leaderboard.rs"]
+mod leaderboard;
 #[path = "0.2/examples/live_config.rs"]
 mod live_config;
 #[path = "0.3/examples/live_config.rs"]
 mod live_config_3;
+#[path = "0.7/examples/live_config.rs"]
+mod live_config_7;
 #[path = "0.2/examples/one_worker.rs"]
 mod one_worker;
 #[path = "0.1/program.rs"]
@@ -23,10 +27,16 @@ mod program_4;
 mod program_5;
 #[path = "0.6/program.rs"]
 mod program_6;
+#[path = "0.7/program.rs"]
+mod program_7;
+#[path = "0.7/examples/queue.rs"]
+mod queue;
 #[path = "0.1/examples/ranges.rs"]
 mod ranges_1;
 #[path = "0.2/examples/ranges.rs"]
 mod ranges_2;
+#[path = "0.7/examples/rate_limiter.rs"]
+mod rate_limiter;
 #[path = "0.2/examples/services.rs"]
 mod services;
 #[path = "0.1/examples/sessions.rs"]

@@ -2,7 +2,7 @@
 """Makes the files of a release again, from its binary:
 
     pip install grpcio grpcio-tools
-    tests/released/record.py path/to/meridian tests/released/0.6 path/to/checkout
+    tests/released/record.py path/to/meridian tests/released/0.7 path/to/checkout
 
 The checkout is that of the release, by default this one. Its messages are used, and its names of metrics.
 
@@ -20,6 +20,7 @@ sys.path.insert(0, str(pathlib.Path(__file__).resolve().with_name("steps")))
 import fifth  # noqa: E402
 import fourth  # noqa: E402
 import hosts  # noqa: E402
+import seventh  # noqa: E402
 import sixth  # noqa: E402
 import third  # noqa: E402
 from taps import Tap, write_frames  # noqa: E402
@@ -160,6 +161,8 @@ class Cluster:
         etcd_commands = subprocess.run([binary, "help", "etcd"], capture_output=True, text=True).stdout
         self.has_imports = "import" in etcd_commands  # as every release after the fourth one
         self.has_repairs = "access" in etcd_commands  # as every release after the fifth one
+        restore_flags = subprocess.run([binary, "help", "backup", "restore"], capture_output=True, text=True).stdout
+        self.has_revision_jumps = "--revision-jump" in restore_flags  # as every release after the sixth one
         self.settings = list(SETTINGS)
         self.unlisted = 0  # replicas of dropped keyspaces
         self.binary, self.dir = binary, pathlib.Path(tempfile.mkdtemp())
@@ -607,6 +610,7 @@ def main():
             later = (third.TOUR if cluster.has_backups else []) + (fourth.TOUR if cluster.has_stores else [])
             later += fifth.TOUR if cluster.has_imports else []
             later += sixth.TOUR if cluster.has_repairs else []
+            later += seventh.TOUR if cluster.has_revision_jumps else []
             toured = tour(cluster.binary, TOUR + later, *(["--zone", fifth.ZONES[1]] if cluster.has_imports else []))
             (to / "tour.jsonl").write_text("".join(json.dumps(ran) + "\n" for ran in toured))
         if cluster.has_backups:
@@ -616,7 +620,7 @@ def main():
         if cluster.has_stores:
             fourth.backups(Cluster(cluster.binary), to / "backups")
             fourth.add_frames_of_a_large_cluster(cluster.binary, to / "frames.bin")
-            hosts.record(cluster.binary, to / "hosts")
+            hosts.record(cluster.binary, to / "hosts", has_two_processors=cluster.has_revision_jumps)
         if cluster.has_imports:
             fifth.add_rare_frames(Cluster(cluster.binary), to / "frames.bin")
             with new_node(cluster.binary, "--zone", fifth.ZONES[1]) as (address, _folder):
@@ -629,6 +633,11 @@ def main():
             record_repairs(Cluster(cluster.binary), to / "repaired")
             sixth.add_rare_frames(Cluster(cluster.binary), Client, kv_pb2, to / "frames.bin")
             sixth.list_names(ROOT, to)
+        if cluster.has_revision_jumps:
+            frames = seventh.lose_partitions(Cluster(cluster.binary), Cluster(cluster.binary), to / "emptied")
+            with open(to / "frames.bin", "ab") as file:
+                file.write(frames)
+            shutil.copy(ROOT / "clients/conformance/keys.json", to)
     finally:
         for node in filter(None, cluster.nodes):
             node.kill()

@@ -10,7 +10,7 @@ use std::{
 };
 
 /// The releases with recorded files, the first release first.
-pub(crate) const RELEASES: [&str; 6] = ["0.1", "0.2", "0.3", "0.4", "0.5", "0.6"];
+pub(crate) const RELEASES: [&str; 7] = ["0.1", "0.2", "0.3", "0.4", "0.5", "0.6", "0.7"];
 
 /// The path of a file or folder that was recorded from a release.
 pub(crate) fn recorded(release: &str, name: &str) -> PathBuf {
@@ -21,7 +21,7 @@ pub(crate) fn recorded(release: &str, name: &str) -> PathBuf {
 /// Bodies of the recorded messages of a kind: the requests, or the replies. There is at least one of each release that
 /// sent the kind.
 pub(crate) fn bodies(kind: Kind, reply: bool) -> Vec<Bytes> {
-    // The last kind of each release. The fifth release has added none.
+    // The last kind of each release up to the fifth, which has added none. The sixth has all kinds.
     let last_kinds = [Kind::LeadershipCheck, Kind::HistoryQuery, Kind::EtcdCall, Kind::EtcdRelay, Kind::EtcdRelay];
     let without_kind = last_kinds.into_iter().filter(|last| *last < kind).count();
     // From feature level 4 on, bundles replace these two kinds.

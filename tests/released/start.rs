@@ -9,7 +9,7 @@ fn every_start_command_of_a_release_is_accepted() {
     let made = meridian().args(["cert", "new"]).arg(dir.path()).arg("n1").output().unwrap();
     assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
     let tls = dir.path().join("node");
-    for (name, expected) in [("0.1", 20), ("0.2", 9), ("0.3", 7), ("0.4", 10), ("0.5", 7), ("0.6", 5)] {
+    for (name, expected) in [("0.1", 20), ("0.2", 9), ("0.3", 7), ("0.4", 10), ("0.5", 7), ("0.6", 5), ("0.7", 3)] {
         let file = release(name).join("node.example.toml");
         let lines = fs::read_to_string(release(name).join("start.txt")).unwrap();
         let lines: Vec<&str> = lines.lines().filter(|line| !line.is_empty() && !line.starts_with('#')).collect();

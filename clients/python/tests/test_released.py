@@ -16,7 +16,7 @@ import pytest
 SOURCES = Path(__file__).parents[1] / "python/meridian_kv"
 RECORDS = sorted((Path(__file__).parents[3] / "tests/released").glob("*/python.json"))
 #: What a program can import. The names in `_core.pyi` that `__init__.py` does not export are internal.
-PUBLIC = ["_async.py", "_errors.py", "_results.py", "_sync.py", "messages.py", "pytest_plugin.py", "testing.py"]
+PUBLIC = ["_async.py", "_errors.py", "_results.py", "_sync.py", "keys.py", "messages.py", "pytest_plugin.py", "testing.py"]
 EXPORTED_CORE = ["Row", "Written", "Session"]
 
 

@@ -2,6 +2,7 @@
 through a `roll`. So every field of `hosts.json` has a value.
 """
 
+import hashlib
 import json
 import os
 import shutil
@@ -34,6 +35,8 @@ env_file = "backup.env"
 """
 ADDRESSES = ["h1.test", "h2.test", "third.test"]
 PACKAGE = "meridian_amd64.deb"
+# The folder of a release, with a package for each processor.
+PACKAGES = "packages"
 
 
 def write_inputs(folder, release):
@@ -53,11 +56,29 @@ def write_inputs(folder, release):
     (folder / "ssh").symlink_to(Path(__file__).resolve().parents[1] / "ssh.sh")
 
 
-def record(binary, to):
+def add_a_processor(folder):
+    """Makes h3 an ARM machine, and writes a folder with a package for each processor."""
+    facts = folder / "h3.facts"
+    facts.write_text(facts.read_text().replace("x86_64", "aarch64"))
+
+    (folder / PACKAGES).mkdir()
+    sums = ""
+    for processor in ("amd64", "arm64"):
+        name = f"meridian_{processor}.deb"
+        content = f"!<arch>\ndebian-binary for {processor}\n".encode()
+        (folder / PACKAGES / name).write_bytes(content)
+        sums += f"{hashlib.sha256(content).hexdigest()}  {name}\n"
+    (folder / PACKAGES / "SHA256SUMS").write_text(sums)
+
+
+def record(binary, to, has_two_processors):
     """Keeps the inputs, the state of the hosts, and `hosts.json`. FOLDER replaces the path of the inputs."""
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name).resolve()
         write_inputs(folder, json.loads(subprocess.check_output([binary, "version", "-o", "json"])))
+        if has_two_processors:
+            add_a_processor(folder)
+        package = PACKAGES if has_two_processors else PACKAGE
 
         def deploy(words, code=0):
             command = [binary, "deploy", *words.split(" "), "-o", "json"]
@@ -66,14 +87,16 @@ def record(binary, to):
             assert done.returncode == code, words
             return json.loads(done.stdout or "null")
 
-        printed = {"up": deploy(f"up --file hosts.toml --package {PACKAGE} --ssh-config ssh_config")}
+        printed = {"up": deploy(f"up --file hosts.toml --package {package} --ssh-config ssh_config")}
         (folder / "h2.broken").touch()
         deploy("roll", code=1)
         printed["status"] = deploy("status")
         printed["roll"] = deploy("roll --dry-run")
         shutil.rmtree(to, ignore_errors=True)
-        left_out = shutil.ignore_patterns("meridian-cluster", "ssh", "commands", "*.broken", PACKAGE)
+        left_out = shutil.ignore_patterns("meridian-cluster", "ssh", "commands", "*.broken", PACKAGE, PACKAGES)
         shutil.copytree(folder, to, ignore=left_out)
+        for kept in folder.glob("meridian-cluster/release-*"):
+            shutil.copytree(kept, to / "meridian-cluster" / kept.name)
         state = (folder / "meridian-cluster/hosts.json").read_text()
         (to / "hosts.json").write_text(state.replace(str(folder), "FOLDER"))
         for facts in to.glob("*.facts"):

@@ -34,6 +34,8 @@ VERIFY = 34
 HOUR_MS = 3_600_000
 # The placement driver sweeps every ten seconds.
 SWEEP_S = 12
+# From the seventh release on, the damage that a process finds within a minute counts once.
+ONE_EVENT_S = 65
 FOLDER_KEYS = ["a/1", "a/2", "b", "c/d/1", "c/d/2", "c/e", "c/f/1", "c/f/2", "c/g"]
 # Read-only commands on the recorded data.
 COMMANDS = """
@@ -109,6 +111,7 @@ def damage_the_second_node(cluster: Any) -> Json:
     cluster.healthy()
 
     for name in ("identity.json", "start.json"):
+        time.sleep(ONE_EVENT_S if cluster.has_revision_jumps else 0)
         flip_a_bit(data / name)
         verified = cluster.run(0, "cluster verify -o json")
         assert verified["code"] == 9, verified
