@@ -1,6 +1,7 @@
 package uptime_test
 
 import (
+	"runtime"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -12,6 +13,10 @@ import (
 
 // Go reads its clocks without the C library, so the conformance suite cannot imitate a suspension.
 func TestASuspensionCountsForLocksAndMirrors(t *testing.T) {
+	if runtime.GOOS == "windows" {
+		t.Skip("there is no server for Windows")
+	}
+
 	var slept atomic.Int64
 	awake := uptime.Now
 	uptime.Now = func() time.Duration { return awake() + time.Duration(slept.Load()) }
