@@ -13,6 +13,11 @@ steps_for() {
         *.md) echo manual quick-tests ;;
     esac
 
+    # These layers decide whether a row survives, which only faults can show.
+    case $1 in
+        src/raft/* | src/log/* | src/kv/* | src/node/* | src/placement/*) echo simulation ignored-tests:crashes ;;
+    esac
+
     case $1 in
         # Tests run the programs on these pages.
         docs/use/go.md | docs/use/java.md | docs/use/python.md | docs/use/typescript.md) echo "conformance:$(basename "$1" .md)" ;;

@@ -2,7 +2,8 @@
 # Runs named steps, goes on after a failure, and lists the results. .ci/test_steps.py tests this file.
 #
 # A script defines a function `step_NAME` for each step, and `all_steps`, which orders them with `run`, `begin`, `beside` and `finish`.
-# Then it calls `main "$@"`. A step ends at its first failed command, and may keep files in $scratch until the end of the run.
+# It also defines the functions of .ci/gate.sh and .ci/changed.sh, which choose among the steps. Then it calls `main "$@"`.
+# A step ends at its first failed command, and may keep files in $scratch until the end of the run.
 #
 # Never call these functions in a condition, or before `||` or `&&`. Bash would then ignore failed commands inside the steps.
 
@@ -103,9 +104,30 @@ refuse() {
     exit 2
 }
 
-# Sets `selected` to the steps that check the changes since a commit. The script defines `steps_since`.
+# Sets `selected` to the steps that `wanted` names, and says which ones it leaves out.
+select_wanted() {
+    local name skipped=()
+    selected=()
+    for name in $(names_of_steps); do
+        if grep -qxE "all|$name(:.*)?" <<<"$wanted"; then selected+=("$name"); else skipped+=("$name"); fi
+    done
+    echo "Left to \"$0 all\": ${skipped[*]:-no whole step}"
+}
+
+select_gate() {
+    wanted=$(gate_steps)
+    select_wanted
+}
+
+select_all() {
+    [ $# = 0 ] || refuse '"all" takes no arguments'
+    mapfile -t selected < <(names_of_steps)
+    wanted=all
+}
+
+# Selects the steps that check the changes since a commit.
 select_changed() {
-    local name commit=${1:-HEAD} skipped=()
+    local commit=${1:-HEAD}
     [ $# -le 1 ] || refuse '"changed" takes at most one commit'
     git rev-parse --quiet --verify --end-of-options "$commit^{commit}" >/dev/null || refuse "there is no commit \"$commit\""
     wanted=$(steps_since "$commit")
@@ -114,44 +136,55 @@ select_changed() {
         exit 0
     fi
 
-    selected=()
-    for name in $(names_of_steps); do
-        if grep -qxE "all|$name(:.*)?" <<<"$wanted"; then selected+=("$name"); else skipped+=("$name"); fi
-    done
     echo "For the changes since $commit: ${wanted//$'\n'/ }"
-    echo "Left to a whole run: ${skipped[*]:-nothing}"
+    select_wanted
 }
 
-# Prints the parts to which `changed` has limited a step, each on one line. Prints nothing if the whole step runs.
-parts_of() { grep -qxE "all|$1" <<<"$wanted" || sed -n "s/^$1://p" <<<"$wanted"; }
-
-# Sets `selected` to the named steps, or to all.
+# Selects steps by their names. `STEP:PART,PART` selects parts of a step.
 select_named() {
-    local name
-    mapfile -t selected < <(names_of_steps)
-    for name in "$@"; do
-        names_of_steps | grep -xF -- "$name" >/dev/null || refuse "there is no step \"$name\". The steps are: ${selected[*]}"
+    local word name
+    selected=()
+    for word in "$@"; do
+        name=${word%%:*}
+        names_of_steps | grep -xF -- "$name" >/dev/null ||
+            refuse "there is no step \"$name\". The steps are: $(names_of_steps | paste -sd ' ')"
+        is_selected "$name" || selected+=("$name")
     done
-    [ $# = 0 ] || selected=("$@")
-    wanted=all
+    wanted=$(printf '%s\n' "$@")
 }
 
-# Runs all steps, the named ones, or those of `changed [COMMIT]`.
+# Prints the parts to which a step is limited, each on one line. Prints nothing if the whole step runs.
+parts_of() { grep -qxE "all|$1" <<<"$wanted" || sed -n "s/^$1://p" <<<"$wanted" | tr , '\n'; }
+
+# Prints the arguments that run these steps again, with the same parts.
+words_for() {
+    local name parts
+    for name in "$@"; do
+        parts=$(parts_of "$name" | paste -sd ,)
+        echo "$name${parts:+:$parts}"
+    done | paste -sd ' '
+}
+
+# Runs the gate, `all`, the steps of `changed [COMMIT]`, or the named steps. Sets `mode` to one of these four words.
 # Exit codes: 0 if all have passed, 1 after a failure, 2 for wrong arguments.
 main() {
-    if [ "${1:-}" = changed ]; then select_changed "${@:2}"; else select_named "$@"; fi
+    mode=named
+    [ $# != 0 ] || mode=gate
+    [[ ${1:-} != all && ${1:-} != changed ]] || { mode=$1 && shift; }
+    "select_$mode" "$@"
 
     scratch=$(mktemp -d)
     touch "$scratch/results"
     trap 'wait; rm -rf "$scratch"' EXIT
     trap interrupted INT TERM
-    if [[ $# == 0 || $1 == changed ]]; then all_steps; else run "$@"; fi
+    if [ "$mode" = named ]; then run "${selected[@]}"; else all_steps; fi
     finish
 
     list_results "${selected[@]}"
     if [ ${#failed[@]} != 0 ]; then
-        echo "FAILED after $SECONDS s. To run the failed steps alone: $0 ${failed[*]}"
+        echo "FAILED after $SECONDS s. To run the failed steps alone: $0 $(words_for "${failed[@]}")"
         exit 1
     fi
+    [ "$mode" != gate ] || report_size "$scratch/results"
     echo "Passed in $SECONDS s."
 }

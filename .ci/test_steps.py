@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Tests .ci/steps.sh with stand-in steps, .ci/changed.sh, and .ci/incremental."""
+"""Tests .ci/steps.sh with stand-in steps, .ci/gate.sh, .ci/changed.sh, and .ci/incremental."""
 
 import os
 import re
@@ -75,7 +75,7 @@ class InFolder(unittest.TestCase):
 
 class Steps(InFolder):
     def test_all_steps_run_in_their_order(self) -> None:
-        output = self.ended(self.start(THREE_STEPS), 0)
+        output = self.ended(self.start(THREE_STEPS, "all"), 0)
         self.assertEqual(self.ran(), ["two", "one", "two-more"])
         self.assertEqual(results(output), [(name, "ok") for name in self.ran()])
 
@@ -90,6 +90,19 @@ class Steps(InFolder):
             self.assertEqual(output, f'error: there is no step "{name}". The steps are: one two two-more\n')
             self.assertEqual(self.ran(), [])
 
+    def test_a_failure_is_repeated_with_the_same_parts(self) -> None:
+        steps = """
+            step_one() { echo one $(parts_of one) | tr ' ' : >>ran; false; }
+            step_two() { false; }
+            step_three() { false; }
+            gate_steps() { printf '%s\\n' one:a one:b two; }
+            all_steps() { run one two three; }
+        """
+        for arguments in [], ["one:a,b", "two"]:
+            self.assertTrue(self.ended(self.start(steps, *arguments), 1).endswith(": run one:a,b two\n"))
+        self.assertEqual(self.ran(), ["one:a:b"] * 2)
+        self.ended(self.start(steps, "all", "one"), 2)
+
     def test_a_step_ends_at_its_first_failure_and_the_others_go_on(self) -> None:
         failures = ["false", "false | true", "inner", "word=$(false; echo)", "exit 3", 'echo "$unset"', "kill $BASHPID"]
         for how in "run", "begin", "beside":
@@ -102,14 +115,14 @@ class Steps(InFolder):
                         step_good() {{ echo good >>ran; }}
                         all_steps() {{ {how} bad good; }}
                     """
-                    output = self.ended(self.start(steps), 1)
+                    output = self.ended(self.start(steps, "all"), 1)
                     self.assertEqual(self.ran(), ["bad", "good"])
                     self.assertEqual(results(output), [("bad", "FAILED"), ("good", "ok")])
                     self.assertIn("the reason", output)
                     self.assertTrue(output.endswith(": run bad\n"), output)
 
     def test_a_step_that_was_left_out_is_a_failure(self) -> None:
-        output = self.ended(self.start(THREE_STEPS + "all_steps() { run one two-more; }"), 1)
+        output = self.ended(self.start(THREE_STEPS + "all_steps() { run one two-more; }", "all"), 1)
         self.assertEqual(results(output), [("one", "ok"), ("two-more", "ok"), ("two", "NO RESULT")])
 
     def test_steps_overlap_until_finish(self) -> None:
@@ -119,7 +132,7 @@ class Steps(InFolder):
             step_last() { echo last >>ran; }
             all_steps() { begin back; run front; finish; run last; }
         """
-        output = self.ended(self.start(steps), 0)
+        output = self.ended(self.start(steps, "all"), 0)
         self.assertEqual(self.ran(), ["front", "back", "last"])
         self.assertRegex(output, r"\nback +\d+ s +[1-9]\d* s +\d+ s  ok\n")
 
@@ -129,7 +142,7 @@ class Steps(InFolder):
             step_idle() {{ read -r <done; sleep 1; }}
             all_steps() {{ mkfifo done; begin idle; run busy; }}
         """
-        output = self.ended(self.start(steps), 0)
+        output = self.ended(self.start(steps, "all"), 0)
         self.assertRegex(output, r"\nbusy .* 2 s  ok\n")
         self.assertRegex(output, r"\nidle .* 0 s  ok\n")
 
@@ -148,7 +161,7 @@ class Steps(InFolder):
             step_later() {{ echo later >>ran; }}
             all_steps() {{ run first; begin back later; {front}\n}}
         """
-        process = self.start(steps)
+        process = self.start(steps, "all")
         self.eventually(lambda: len(self.ran()) == (2 if front else 1))
         pids = self.ran()
         os.killpg(process.pid, how)
@@ -159,16 +172,60 @@ class Steps(InFolder):
         self.eventually(lambda: not any(Path(f"/proc/{pid}/cwd").exists() for pid in pids))
 
 
-class Changed(InFolder):
-    """Uses the real table, with a stand-in for each real step."""
+class WithRealOrder(InFolder):
+    """Uses the real order of the steps and the real tables, with a stand-in for each real step."""
 
     def setUp(self) -> None:
         super().setUp()
-        self.names = re.findall(r"^step_([\w-]+)\(\)", STEPS.with_name("run").read_text(), re.MULTILINE)
-        self.steps = f'. "{STEPS.with_name("changed.sh")}"\nall_steps() {{ run {" ".join(self.names)}; }}\n'
+        script = STEPS.with_name("run").read_text()
+        self.names = re.findall(r"^step_([\w-]+)\(\)", script, re.MULTILINE)
+        (order,) = re.findall(r"^all_steps\(\) \{$.*?^\}$", script, re.MULTILINE | re.DOTALL)
+        self.steps = f'. "{STEPS.with_name("changed.sh")}"\n. "{STEPS.with_name("gate.sh")}"\n{order}\n'
         for name in self.names:
             self.steps += f"step_{name}() {{ echo {name} $(parts_of {name}) | tr ' ' : >>ran; }}\n"
 
+
+class Gate(WithRealOrder):
+    def test_all_runs_each_step_once_and_whole(self) -> None:
+        self.ended(self.start(self.steps, "all"), 0)
+        self.assertGreater(len(self.names), 20)
+        self.assertCountEqual(self.ran(), self.names)
+
+    def test_the_gate_runs_each_step_that_it_names(self) -> None:
+        output = self.ended(self.start(self.steps), 0)
+        words = subprocess.check_output(["bash", "-c", ". .ci/gate.sh; gate_steps"], cwd=STEPS.parents[1], text=True)
+        named = {word.split(":")[0] for word in words.split()}
+        self.assertCountEqual([line.split(":")[0] for line in self.ran()], named)
+        self.assertLess({"quick-tests", "clippy", "scripts", "simulation:sample"}, set(self.ran()))
+        self.assertRegex(output, "Left to .* other-systems")
+        self.assertIn("The gate took", output)
+
+    def test_only_tools_have_no_unit_tests_in_the_gate(self) -> None:
+        self.ended(self.start(self.steps), 0)
+        layers = {manifest.parent.name for manifest in STEPS.parents[1].glob("src/*/Cargo.toml")}
+        (tested,) = (line.split(":")[1:] for line in self.ran() if line.startswith("unit-tests:"))
+        self.assertEqual(layers ^ set(tested), {"backup", "cli", "drill", "proof"})
+
+    def report(self, build_seconds: int) -> str:
+        """The size of a run with a unit of 100 s, if 10 units are recorded."""
+        rows = ["programs 0 9 500 0", "dependencies 0 9 100 0", f"build 9 9 {build_seconds} 0"]
+        (self.folder / "results").write_text("\n".join(rows) + "\n")
+        script = f'. "{STEPS.with_name("gate.sh")}"; recorded_size=10; report_size results'
+        return subprocess.check_output(["bash", "-c", script], cwd=self.folder, text=True)
+
+    def test_the_gate_warns_when_it_has_grown_by_a_tenth(self) -> None:
+        self.assertIn("Its size is 10.9 times", self.report(990))
+        self.assertNotIn("warning", self.report(990))
+        self.assertIn("warning: the gate has grown by 11 %", self.report(1010))
+
+    def test_an_earlier_build_gives_no_size(self) -> None:
+        (self.folder / "target/debug").mkdir(parents=True)
+        self.assertEqual(self.report(5900), "The gate took 100 CPU minutes. Its size is measured only in a new clone.\n")
+
+
+class Changed(WithRealOrder):
+    def setUp(self) -> None:
+        super().setUp()
         (self.folder / ".gitignore").write_text("ran\ntmp\n")
         self.edit("src/kv/lib.rs", "clients/go/client.go")
         self.git("init")
@@ -192,7 +249,16 @@ class Changed(InFolder):
 
     def test_edited_and_new_files_choose_their_layers(self) -> None:
         self.edit("src/kv/lib.rs", "src/log/ein größerer.rs")
-        self.assertEqual(self.chosen(), {"format", "clippy", "quick-tests", "unit-tests:kv:log"})
+        faults = {"simulation", "ignored-tests:crashes"}
+        self.assertEqual(self.chosen(), {"format", "clippy", "quick-tests", "unit-tests:kv:log", *faults})
+
+    def test_only_the_layers_that_keep_rows_choose_the_tests_with_faults(self) -> None:
+        for layer in "raft", "log", "kv", "node", "placement", "tls", "cli":
+            self.edit(f"src/{layer}/lib.rs")
+            faults = self.chosen() & {"simulation", "ignored-tests:crashes"}
+            self.assertEqual(len(faults), 0 if layer in ("tls", "cli") else 2, layer)
+            self.git("add", ".")
+            self.git("commit", "-m", layer)
 
     def test_a_moved_file_counts_at_both_places(self) -> None:
         self.git("mv", "clients/go", "clients/java")

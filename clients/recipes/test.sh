@@ -1,13 +1,14 @@
 #!/usr/bin/env bash
 # Lints the recipes of docs/use/grpc.md, and runs them against real nodes. Arguments are those of pytest.
 # Needs Python 3.10 or newer with venv, Node.js 20 or newer, PyPI, npm, and target/debug/meridian or MERIDIAN_PROGRAM.
+# With the argument --lint, it runs no recipe, and needs no program.
 set -euo pipefail
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 root=$(cd "$here/../.." && pwd)
 die() { printf 'error: %s\n' "$*" >&2; exit 1; }
 
 export MERIDIAN_PROGRAM=${MERIDIAN_PROGRAM:-$root/target/debug/meridian}
-[ -x "$MERIDIAN_PROGRAM" ] || die "there is no $MERIDIAN_PROGRAM; run cargo build --profile test"
+[[ $* == --lint || -x $MERIDIAN_PROGRAM ]] || die "there is no $MERIDIAN_PROGRAM; run cargo build --profile test"
 hash python3 node npm || die "the tests of the recipes need python3, node and npm"
 
 # The packages are installed again only if their lists have changed.
@@ -38,5 +39,7 @@ ruff check --quiet ./*.py tests
 ruff format --quiet --diff ./*.py tests
 mypy --cache-dir "$tools/mypy" ./*.py tests
 eslint ./*.mjs tests
+[ "$*" != --lint ] || exit 0
+
 # gRPC must not send calls for loopback to a proxy.
 no_grpc_proxy=127.0.0.1 pytest --quiet "$@"

@@ -23,7 +23,9 @@ use std::{path::Path, sync::OnceLock};
 const SEEDS: usize = 60;
 /// This many of them do not count as slow.
 const QUICK_SEEDS: usize = 3;
-/// If they leave a gap in the coverage, up to this many more seeds run. The rarest events come in about one seed
+/// This many further ones are the sample of the slow tests that a plain `.ci/run` runs.
+const SAMPLE_SEEDS: usize = 12;
+/// If the plans leave a gap in the coverage, up to this many more seeds run. The rarest events come in about one seed
 /// of twenty. So 60 seeds miss such an event in one run of 22, and 300 seeds in one of five million.
 const SPARE_SEEDS: usize = 240;
 /// The lowest seed that can be chosen.
@@ -39,6 +41,7 @@ const LINES_MIN: usize = 2_000;
 /// Tests whose names begin like this are slow.
 const SLOW: &[&str] = &[
     "planted::",
+    "regressions::",
     "large::",
     "etcd::the_planted",
     "leases::no_renewed_lease_is_lost",
@@ -94,7 +97,9 @@ pub(crate) fn trials() -> Vec<Trial> {
         trials.push(Trial::test(format!("regressions::{name}"), move || regression(&name, &text)));
     }
     for (index, seed) in chosen()[..SEEDS].iter().enumerate() {
-        let trial = Trial::test(format!("seeds::seed_{seed}"), move || Ok(ran(index).1.clone()?));
+        let is_sample = (QUICK_SEEDS..QUICK_SEEDS + SAMPLE_SEEDS).contains(&index);
+        let module = if is_sample { "seeds::sample" } else { "seeds" };
+        let trial = Trial::test(format!("{module}::seed_{seed}"), move || Ok(ran(index).1.clone()?));
         trials.push(if index < QUICK_SEEDS { trial } else { slow(trial) });
     }
     trials.push(slow(Trial::test("seeds::together_they_saw_enough", enough)));
