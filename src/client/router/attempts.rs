@@ -16,7 +16,7 @@ use super::{
 use crate::{consistency::Serve, routing::Leader};
 use meridian_base::{
     error::{Code, Error, ErrorKind, Outcome, Reason},
-    key::NodeId,
+    key::{NodeId, PartitionId},
     plant::{Bug, planted},
 };
 use meridian_env as env;
@@ -70,6 +70,8 @@ pub(super) struct Attempts {
     /// The last error of each node, for the error at the end.
     errors: BTreeMap<NodeId, Error>,
     last: Option<Error>,
+    /// The partition that these errors are about.
+    partition: Option<PartitionId>,
     /// Changes of the map that were followed at once.
     map_changes: u32,
     /// The leader as it was last known, and how often that has changed.
@@ -117,6 +119,7 @@ impl Attempts {
             may_have_written: false,
             errors: BTreeMap::new(),
             last: None,
+            partition: None,
             map_changes: 0,
             leader: None,
             leader_changes: 0,
@@ -224,6 +227,15 @@ impl Attempts {
     pub(super) fn map_changed(&mut self) {
         if self.map_changes < MAP_CHANGES_MAX {
             self.map_changes += 1;
+            self.round.asked.clear();
+        }
+    }
+
+    /// Notes which partition has the key now. The errors of another one would hide the real cause.
+    pub(super) fn note_partition(&mut self, partition: PartitionId) {
+        if self.partition.replace(partition).is_some_and(|former| former != partition) {
+            self.errors.clear();
+            self.last = None;
             self.round.asked.clear();
         }
     }
@@ -353,6 +365,10 @@ impl Attempts {
         let telling = self.errors.values().find(|error| !is_contact_lost(error.reason)).or(self.last.as_ref());
         let error = match (self.last.as_ref().filter(|last| is_same_everywhere(last)).or(telling), self.no_quorum()) {
             (Some(last), _) if is_same_everywhere(last) => last.clone(),
+            (None, _) if self.count > 0 => Error::new(
+                Reason::DeadlineExceeded,
+                "the deadline passed just after a split or merge had moved the key",
+            ),
             (None, _) => Error::new(Reason::LeaderUnknown, "no node is known that holds this part of the keyspace"),
             (_, Some(error)) if all_lost => error.clone().with("still_possible", "EVENTUAL reads"),
             (Some(last), _) if all_lost && last.reason != Reason::NotInitialized => {

@@ -391,6 +391,7 @@ impl<C: Caller> Dispatcher<C> {
             let map = self.replicas.routing().map();
             let located = request.partition_in(&map, attempts.may_have_written(request));
             let partition = located.map_err(|error| attempts.final_error(request, error))?;
+            partition.inspect(|partition| attempts.note_partition(partition.id));
             match partition {
                 None => attempts.distrust_map(),
                 Some(_) if request.serve == Serve::NearestFirst => {}
@@ -460,6 +461,7 @@ impl<C: Caller> Dispatcher<C> {
             self.replicas.prepare_successors(partition, node);
         }
         let (hint, is_elsewhere) = (error.hint, error.reason == Reason::WrongPartition);
+        attempts.note_partition(partition);
         attempts.fail(request, node, explain_old_node(request.op, node, error))?;
         if let Some(hint) = hint {
             self.replicas.routing().learn(&hint);

@@ -293,6 +293,22 @@ async fn writes_find_their_partitions_after_a_split_and_a_merge() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_timeout_after_a_split_is_not_blamed_on_the_former_partition() {
+    let (router, fake) = ordered(&[]);
+    put(&router, "z").await.unwrap();
+    {
+        let mut state = fake.state.lock();
+        state.split(&"m".into(), false);
+        state.partitions[1].members = vec![2];
+        state.partitions[1].leader = Some(2);
+        state.silent = [2].into();
+    }
+
+    let error = get(&router, "z", v1::Consistency::Linearizable).await.unwrap_err();
+    assert_eq!(error.reason, Reason::DeadlineExceeded, "{error}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_session_that_has_seen_a_newer_map_waits_for_that_map() {
     for (seen, asked) in [(0, 2), (2, 1)] {
         let (router, fake) = ordered(&[]);
