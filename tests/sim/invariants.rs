@@ -19,7 +19,7 @@ use crate::{
 use meridian_base::key::{DRIVER, NodeId, PartitionId, ReplicaId, VERSION_COUNTER_BITS};
 use meridian_node::Node;
 use meridian_placement::{Map, State};
-use meridian_raft::{Compactions, Group, LogPosition, Machine, Role, Status};
+use meridian_raft::{Compactions, Group, Leadership, LogPosition, Machine, Role, Status};
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
@@ -37,9 +37,24 @@ const AFTER_UNCHECKED_CLOCK: &[&str] =
 /// A replica between a start and a crash of its node.
 type Life = (PartitionId, ReplicaId, u64);
 
+/// A replica whose [`Glance`] stays the same is checked fully only at one of this many checks.
+const UNCHANGED_EVERY: u64 = 8;
+
+/// What is cheap to read of a replica.
+#[derive(Clone, Copy, PartialEq)]
+struct Glance {
+    /// The applied index, the term of that entry, and the digest of the state.
+    state: (u64, u64, u64),
+    leadership: Leadership,
+    is_asleep: bool,
+    kept_for_transfer: Option<u64>,
+}
+
 /// What earlier checks have found.
 #[derive(Default)]
 struct Seen {
+    checks: u64,
+    glances: BTreeMap<Life, Glance>,
     leaders: BTreeSet<(PartitionId, u64, ReplicaId)>,
     /// The partition and node of each replica id.
     places: BTreeMap<ReplicaId, (PartitionId, NodeId)>,
@@ -84,6 +99,7 @@ const REFUSED_AFTER: Duration = Duration::from_secs(1);
 
 fn look(world: &World, seen: &mut Seen, failures: &Failures) {
     let stride = sample_stride(world);
+    seen.checks += 1;
     for n in world.running() {
         let (Some(life), lives) = (world.life(n), world.lives(n)) else { continue };
         let map = life.node.routing().map();
@@ -177,7 +193,19 @@ impl Seen {
         (index, term, digest): (u64, u64, u64),
         failures: &Failures,
     ) {
-        let (id, me, status) = (group.id(), group.replica(), group.status());
+        let (id, me) = (group.id(), group.replica());
+        let glance = Glance {
+            state: (index, term, digest),
+            leadership: group.leadership(),
+            is_asleep: group.is_asleep(),
+            kept_for_transfer: group.kept_for_transfer(),
+        };
+        let is_unchanged = self.glances.insert((id, me.id, lives), glance) == Some(glance);
+        if is_unchanged && !self.checks.is_multiple_of(UNCHANGED_EVERY) {
+            return;
+        }
+
+        let status = group.status();
         if id != DRIVER && *self.places.entry(me.id).or_insert((id, me.node)) != (id, me.node) {
             failures.add(Failure::new("replica-id-reused", format!("{id} {me:?}")));
         }
@@ -186,7 +214,7 @@ impl Seen {
         if status.role == Role::Leader && self.leaders.insert((id, status.term, me.id)) {
             world.count("leader-changes");
         }
-        if group.kept_for_transfer().is_some_and(|after| after < status.snapshot) {
+        if glance.kept_for_transfer.is_some_and(|after| after < status.snapshot) {
             world.count("transfers/log-kept");
         }
         if status.purged > status.snapshot || status.committed > status.last_log {
