@@ -7,5 +7,6 @@ pub mod grouping;
 pub mod invariant;
 pub mod key;
 pub mod plant;
+pub mod points;
 pub mod version;
 pub mod words;

@@ -273,6 +273,14 @@ bugs! {
     ChildWithoutSessions = "child-without-sessions", "a dedupe table that does not go with its rows", "counter (applied twice)";
     /// The log of a partition is purged before the new partition of a split is durable.
     ChildForgotten = "child-forgotten", "a split whose upper half is only in memory", "recovery after the faults (a replica too few)";
+    /// A partition takes a snapshot after a split before a quorum has the new partition.
+    ParentLogPurgedEarly = "parent-log-purged-early", "release 0.7", "the copies on the disks";
+    /// As [`Self::ParentLogPurgedEarly`], and a node that gets such a snapshot does not open the new partition before the map has it.
+    SkippedChildStaysClosed = "skipped-child-stays-closed", "seed 9100147", "recovery after the faults (a split that never ends)";
+    /// A partition cannot be recovered while a split or merge of it is pending.
+    PendingChangeStopsRecovery = "pending-change-stops-recovery", "release 0.7", "a lost majority (no service after the doctor's advice)";
+    /// A recovery overlooks the rows that a replica has of a split which it has missed.
+    RecoveryDropsChild = "recovery-drops-child", "release 0.7", "a lost majority (rows of a surviving disk are gone)";
     /// A partition that is sealed for a merge still answers reads of single rows.
     SealIgnoredAtRead = "seal-ignored-at-read", "P7; TiKV test_merge (a source that still serves)", "register (stale read)";
     /// A node that comes back keeps a replica that was replaced meanwhile.

@@ -177,6 +177,12 @@ impl Scope {
         wakers.into_values().for_each(Waker::wake);
     }
 
+    /// Whether the calling task belongs to this scope.
+    #[must_use]
+    pub fn is_current(self: &Arc<Self>) -> bool {
+        SCOPE.try_with(|current| Arc::ptr_eq(current, self)).unwrap_or(false)
+    }
+
     /// Whether the scope is paused.
     #[must_use]
     pub fn is_paused(&self) -> bool {

@@ -18,7 +18,7 @@ use super::{
     machines::{DriverMachine, PartitionMachine},
     maps::{on_own_thread, versions::Versions},
     replicas::Replicas,
-    reshape::{children, missed_splits, recovery},
+    reshape::{children, held_logs, last_copies, missed_splits, recovery},
 };
 use crate::{
     damage::stopped::{FILES_UNUSABLE, reason_of},
@@ -30,6 +30,7 @@ use meridian_base::{
     invariant,
     key::{DRIVER, NodeId, PartitionId, Replica},
     plant::{Bug, planted},
+    points::{self, Point},
 };
 use meridian_env as env;
 use meridian_kv as kv;
@@ -48,6 +49,8 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 /// Pause before this node checks again whether it still needs a replica that the newest map removes.
 const STILL_NEEDED_EVERY: Duration = Duration::from_millis(100);
+/// Pause before this node checks again whether it needs its [kept replicas](last_copies).
+const KEPT_NEEDED_EVERY: Duration = Duration::from_secs(5);
 /// Pause after a replica could not be opened, or a map could not be saved.
 pub(super) const RETRY_EVERY: Duration = Duration::from_secs(1);
 
@@ -96,6 +99,7 @@ pub fn apply(node: &Node, delta: MapDelta) -> DeltaResult {
         node.drops.follow(node.id(), &old, &map, |id| node.partition(id).is_some());
         inform_transport(&node.endpoint, &map, &old);
         node.quotas.follow(&map);
+        held_logs::review(node);
         // Those who watch a dropped keyspace learn of that at once.
         let dropped: BTreeSet<_> = map.policies().dropped().into_iter().map(|(keyspace, _)| keyspace).collect();
         let dropped = map.partitions_on(node.id()).filter(|partition| dropped.contains(&partition.keyspace));
@@ -134,10 +138,14 @@ pub(super) async fn run(node: Weak<Node>, mut map: Arc<Map>, stored: VecDeque<st
     loop {
         let Some(this) = node.upgrade() else { return };
         let settled = follow(&this, &map).await;
+        let keeps_replicas = settled && keeps_replicas(&this, &map).await;
         let newest = this.routing.map();
         if newest.version() > map.version() {
             let since = *behind_since.get_or_insert_with(Instant::now);
             if can_follow(&this, &newest) || since.elapsed() > children::durable_deadline(&this) {
+                if let Err(error) = last_copies::keep_merged(&this, &map, &newest) {
+                    tracing::error!(%error, "a replica that a merge removes could not be kept");
+                }
                 (map, behind_since) = (newest, None);
             } else {
                 drop(this);
@@ -148,7 +156,8 @@ pub(super) async fn run(node: Weak<Node>, mut map: Arc<Map>, stored: VecDeque<st
             tokio::pin!(changed);
             changed.as_mut().enable();
             // If something changed after `follow` began, this returns at once.
-            match this.saved_map.due().into_iter().chain(missed_splits::due(&this, &map)).min() {
+            let kept_due = keeps_replicas.then(|| Instant::now() + KEPT_NEEDED_EVERY);
+            match [this.saved_map.due(), missed_splits::due(&this, &map), kept_due].into_iter().flatten().min() {
                 Some(due) => drop(timeout_at(due, changed).await),
                 None => changed.await,
             }
@@ -179,6 +188,17 @@ async fn follow(node: &Arc<Node>, map: &Arc<Map>) -> bool {
     leftovers::destroy_damaged(node, map).await;
     leftovers::destroy_gone(&node.replicas, map).await;
     settled
+}
+
+/// Removes the [kept replicas](last_copies) that a map which was followed does not need. Returns whether some are left.
+async fn keeps_replicas(node: &Node, map: &Map) -> bool {
+    if map.version() == 0 || node.is_stopping() || node.lost_files().is_some() {
+        return false;
+    }
+    last_copies::remove_unneeded(node, map).await.unwrap_or_else(|error| {
+        tracing::error!(%error, "the kept replicas were not removed");
+        true
+    })
 }
 
 /// The replicas that should run here: those that the map gives to this node, and those of children that the map does
@@ -271,6 +291,7 @@ async fn run_replica(
         span: partition.initial_span.clone(),
         limits: kv::SessionLimits::default(),
     };
+    points::pass(Point::ReplicaOpening, id).await;
     recovery::rebuild_replica(node, map, partition, replica, config.clone()).await?;
     // A node runs only one replica of a partition. So an earlier one is destroyed first.
     replicas.destroy(id).await;
@@ -348,8 +369,19 @@ async fn destroy_unwanted(node: &Node, wanted: &BTreeSet<PartitionId>, version: 
         if wanted.contains(&here.id) || version < here.known_from || planted(Bug::ReplacedReplicaKept) {
             continue;
         }
+        if last_copies::is_kept(&node.replicas, (here.id, here.group().replica().id)) {
+            node.replicas.remove(here.id);
+            if let Err(error) = node.replicas.shut_down(here.group()).await {
+                tracing::error!(partition = %here.id, %error, "a kept replica was not stopped");
+                node.replicas.put_back(&here);
+            }
+            continue;
+        }
+
         tracing::info!(partition = %here.id, "the map no longer gives this node a replica; it is destroyed");
+        points::pass(Point::ReplicaDestroying, here.id).await;
         node.replicas.destroy(here.id).await;
+        points::pass(Point::ReplicaDestroyed, here.id).await;
     }
     if !wanted.contains(&DRIVER) && node.driver_group().is_some() {
         tracing::info!("this node is no longer a member of the placement driver");

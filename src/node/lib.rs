@@ -107,7 +107,7 @@ pub use limits::response_budget::{HeldBytes, ResponseBudget, SMALL_RESPONSE_BYTE
 pub use loading::{ProgressMeter, Start};
 pub use machines::lock_waits::{LockWaiter, LockWaits, lock_deadline};
 pub use machines::watchers::{Watcher, WatcherSet, Watchers};
-pub use machines::{DriverMachine, PartitionMachine};
+pub use machines::{DriverMachine, NewChildren, PartitionMachine};
 pub use maps::confirm::confirm_map;
 pub use maps::copies::{map_where, members_without_drop, nodes_behind, version_after_commands};
 pub use maps::with_whole;
@@ -121,8 +121,9 @@ pub use peers::messages::Label;
 pub use peers::starts::REPORT_START_EVERY;
 pub use pressure::Served;
 pub use reshape::merge::merge_partitions;
-pub use reshape::recovery::{RecoverySource, Survey, recover_partition, survey_partition};
+pub use reshape::recovery::recover_partition;
 pub use reshape::split::{SplitAt, split_partition};
+pub use reshape::survey::{RecoverySource, Survey, survey_partition};
 pub use saved_map::SaveMap;
 pub use soft_state::PlannerSettings;
 pub use upgrade::{Upgrade, raise_feature_level};
@@ -167,7 +168,7 @@ impl Node {
         node.endpoint.register(Kind::Ping, Arc::new(peers::liveness::PingService(node.liveness.clone())));
         node.endpoint.register(Kind::SplitPoint, Arc::new(reshape::split::SplitPointService(Weak::clone(&weak))));
         node.endpoint.register(Kind::MergeState, Arc::new(reshape::merge::MergeStateService(Weak::clone(&weak))));
-        node.endpoint.register(Kind::Survey, Arc::new(reshape::recovery::SurveyService(Weak::clone(&weak))));
+        node.endpoint.register(Kind::Survey, Arc::new(reshape::survey::SurveyService(Weak::clone(&weak))));
         for kind in [Kind::Clock, Kind::Beat] {
             node.endpoint.register(kind, Arc::new(upkeep::pings::NoticeService(Weak::clone(&weak), kind)));
         }

@@ -16,10 +16,13 @@ use super::{
         rank::{Reason, Successor, Voters},
         voters::should_not_lead,
     },
-    reshape::{children, merge, split},
+    reshape::{merge, split},
 };
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
-use meridian_base::key::{DRIVER, PartitionId, Replica};
+use meridian_base::{
+    key::{DRIVER, PartitionId, Replica},
+    points::{self, Point},
+};
 use meridian_placement::{Command, Map, Phase};
 use meridian_raft::{Goal, MembersError, Role};
 use std::{
@@ -147,7 +150,7 @@ fn next_task(node: &Node, map: &Map, id: PartitionId) -> Option<Task> {
     }
     let status = node.replicas.status(id).filter(|status| status.role == Role::Leader)?;
     let Some(partition) = map.partition(id) else {
-        return children::parent_of(map, id).map(|parent| Task::ReportChild { parent });
+        return map.parent_of(id).map(|parent| Task::ReportChild { parent: parent.id });
     };
     let successor = || Voters::of(node, map, id, &status).successor(|_| false);
     if should_not_lead(node, map) && successor().is_some() {
@@ -190,6 +193,7 @@ async fn run_task(node: &Node, id: PartitionId) {
         Some(Task::AwaitHandOver) => node.hand_overs.notify_one(),
         Some(Task::SetMembers { target, after }) => set_members(node, id, &target, after).await,
         Some(Task::ReportMembers { at, members }) => {
+            points::pass(Point::MembersChanged, id).await;
             let report = Command::ReportMembers { partition: id, members_epoch: at, members };
             if let Err(error) = node.driver().execute(&report, Instant::now() + REPORT_DEADLINE).await {
                 tracing::info!(partition = %id, %error, "members are not reported yet");
@@ -200,6 +204,7 @@ async fn run_task(node: &Node, id: PartitionId) {
 
 async fn set_members(node: &Node, id: PartitionId, target: &[Replica], after: Option<u64>) {
     tracing::info!(partition = %id, ?target, "changing members");
+    points::pass(Point::MembersChanging, id).await;
     let deadline = Instant::now() + MEMBERS_DEADLINE;
     let allows = |settled_at: Option<u64>| {
         let map = node.routing.map();

@@ -6,11 +6,15 @@
 
 use meridian_base::key::PartitionId;
 use meridian_placement::{
-    Loads, MergePlanner, SplitPlanner,
+    Loads, Map, MergePlanner, SplitPlanner,
     decisions::{DecisionLog, DecisionRecord, ExplainQuery, ExplainReply},
 };
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 use tokio::time::Instant;
+
+/// A load that no leader has reported in this many rounds of two seconds counts as unknown. Otherwise a partition without a quorum
+/// would look idle for ever.
+const UNREPORTED_ROUNDS_MAX: u32 = 15;
 
 /// Settings of the placement driver's leader.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -28,6 +32,8 @@ pub struct PlannerSettings {
 pub(super) struct SoftState {
     /// Size and traffic of the partitions.
     pub(super) loads: Loads,
+    /// For each load, the rounds since its last report.
+    unreported_rounds: BTreeMap<PartitionId, u32>,
     /// Decisions, for operators who ask why.
     pub(super) decision_log: DecisionLog,
     /// Plans splits.
@@ -42,11 +48,29 @@ impl SoftState {
     pub(super) fn new(settings: &PlannerSettings) -> Self {
         Self {
             loads: Loads::default(),
+            unreported_rounds: BTreeMap::new(),
             decision_log: DecisionLog::default(),
             splits: SplitPlanner::new(settings.split_bytes),
             merges: MergePlanner::new(settings.split_bytes, settings.merge_after.as_millis() as u64),
             began: Instant::now(),
         }
+    }
+
+    /// Takes a report that covers `period_ms`.
+    pub(super) fn note_loads(&mut self, report: &Loads, period_ms: u64) {
+        self.loads.update(report, period_ms);
+        self.unreported_rounds.extend(report.0.keys().map(|id| (*id, 0)));
+    }
+
+    /// To be called in each round of reports. Forgets the old loads, and those of partitions that are gone.
+    pub(super) fn expire_loads(&mut self, map: &Map) {
+        let rounds = &mut self.unreported_rounds;
+        self.loads.0.retain(|id, _| {
+            let unreported = rounds.entry(*id).or_default();
+            *unreported += 1;
+            *unreported <= UNREPORTED_ROUNDS_MAX && map.partition(*id).is_some()
+        });
+        rounds.retain(|id, _| self.loads.0.contains_key(id));
     }
 
     /// The time for the planners, which read no clock.

@@ -139,6 +139,12 @@ impl Partition {
         })
     }
 
+    /// Whether a split has made it, and it still has its first members. Their logs begin after a snapshot.
+    #[must_use]
+    pub const fn is_new_child(&self) -> bool {
+        self.epoch.members == SEED_INDEX && self.epoch.bounds > 1
+    }
+
     /// The replica on `node`, whether it is a member, will be one, or belongs to a cancelled target.
     #[must_use]
     pub fn replica_on(&self, node: NodeId) -> Option<Replica> {

@@ -15,9 +15,11 @@
 //! The driver's state keeps a record of each recovery ([`Recovery`]).
 //!
 //! Invariants:
-//! * a partition is not recovered if it may have a quorum, or while it is being split or merged;
+//! * a partition is not recovered if it may have a quorum. A pending split or merge is [ended](Settled) first;
 //! * the log of the new replica starts at an index and a term that the old group cannot have reached. So reports,
 //!   messages and session tokens of the old group are always older than those of the new group.
+
+mod pending;
 
 pub use super::backups::BeginEmpty;
 use super::{
@@ -26,12 +28,13 @@ use super::{
     command::{RecoverPartition, Refusal},
     decisions::DecisionRecord,
     map::Map,
-    partition::Partition,
+    partition::{MergeTask, Partition, PendingMerge},
 };
 use bytes::Bytes;
 use meridian_base::feature::Level;
-use meridian_base::key::{DRIVER, Epoch, KeyspaceId, NodeId, PartitionId, Replica, ReplicaId};
+use meridian_base::key::{DRIVER, Epoch, KeyspaceId, NodeId, PartitionId, Replica, ReplicaId, SEED_INDEX};
 use meridian_base::words::{counted, verb};
+pub use pending::Settled;
 use serde::{Deserialize, Serialize};
 use std::{cmp::Reverse, collections::BTreeMap};
 
@@ -74,6 +77,31 @@ pub struct SurveyedReplica {
     pub bounds: u64,
     /// Whether it leads and a quorum has confirmed that recently.
     pub confirmed: bool,
+}
+
+impl SurveyedReplica {
+    /// An empty replica whose node has its rows in the replica of an ancestor, up to this index of the ancestor's log. It ranks
+    /// above an empty replica, and below each one with rows of its own.
+    #[must_use]
+    pub const fn with_rows_of_ancestor(self, last_index: u64) -> Self {
+        Self { last_index: SEED_INDEX, applied: last_index, bounds: 0, ..self }
+    }
+
+    /// Whether [`Self::with_rows_of_ancestor`] has made this.
+    #[must_use]
+    pub const fn has_rows_of_ancestor(&self) -> bool {
+        self.bounds == 0 && self.last_index == SEED_INDEX
+    }
+
+    /// Whether it has neither entries nor a snapshot.
+    const fn is_empty(&self) -> bool {
+        self.last_index == 0 && self.applied == 0 || self.has_rows_of_ancestor()
+    }
+
+    fn rank(&self) -> impl Ord + use<> {
+        let of_ancestor = if self.has_rows_of_ancestor() { self.applied } else { u64::MAX };
+        (self.last_term, self.last_index, of_ancestor, Reverse(self.replica))
+    }
 }
 
 /// Record of a recovery, for users who ask later what happened.
@@ -142,15 +170,42 @@ impl BeginEmpty {
     }
 }
 
-/// Whether no replica can give the rows of a partition: each is out of contact, or on one of the nodes that have found it `unreadable`.
-/// Any other replica may only be starting, or lack a permission.
+/// Whether no replica can give the rows of a partition: each is out of contact, or on one of the nodes that have found it `unreadable`,
+/// or is a child of a split that has never got its rows. Any other replica may only be starting, or lack a permission.
 #[must_use]
 pub fn is_all_lost(partition: &Partition, replies: &BTreeMap<NodeId, SurveyReply>, unreadable: &[NodeId]) -> bool {
     let is_lost = |replica: Replica| match replies.get(&replica.node) {
-        Some(reply) => reply.held.is_none() && unreadable.contains(&replica.node),
-        None => silence_ms(replies, replica.node).is_none_or(|silence| silence >= SILENT_AFTER_MS),
+        Some(SurveyReply { held: None, .. }) => unreadable.contains(&replica.node),
+        Some(SurveyReply { held: Some(held), .. }) => {
+            partition.is_new_child() && held.is_empty() && !held.has_rows_of_ancestor()
+        }
+        None => is_silent(replies, replica.node),
     };
-    obstacle(partition).is_empty() && partition.replicas().all(is_lost)
+    obstacle(partition).is_none() && partition.replicas().all(is_lost)
+}
+
+/// The nodes whose replicas run, but can never serve the partition that the map has. Empty if they may.
+///
+/// `is_settled` says that the map has `partition` as it is, without a pending change.
+#[must_use]
+pub fn stranded(partition: &Partition, is_settled: bool, replies: &BTreeMap<NodeId, SurveyReply>) -> Vec<NodeId> {
+    let held = |replica: Replica| replies.get(&replica.node)?.held.filter(|held| held.replica == replica.id);
+
+    // Empty replicas can vote, but none of them can campaign.
+    let cannot_lead = |replica| held(replica).map_or_else(|| is_silent(replies, replica.node), |held| held.is_empty());
+    let has_no_candidate = partition.is_new_child() && partition.replicas().all(cannot_lead);
+
+    // A leader has all committed entries. If it lacks a change of the map, an earlier recovery has ended that change, and failed.
+    let lacks_change = |held: SurveyedReplica| {
+        held.confirmed && held.applied == held.last_index && held.bounds < partition.epoch.bounds
+    };
+    let is_behind_map = is_settled && partition.replicas().filter_map(held).any(lacks_change);
+
+    partition.replicas().map(|replica| replica.node).filter(|_| has_no_candidate || is_behind_map).collect()
+}
+
+fn is_silent(replies: &BTreeMap<NodeId, SurveyReply>, node: NodeId) -> bool {
+    silence_ms(replies, node).is_none_or(|silence| silence >= SILENT_AFTER_MS)
 }
 
 /// Chooses the replica to recover from: the one on `from` if given, else the one whose last entry has the latest
@@ -168,9 +223,8 @@ pub fn choose_survivor(
     unsound: &[NodeId],
 ) -> Result<Survivor, Refusal> {
     let impossible = |why: String| Err(Refusal::RecoverImpossible { partition: partition.id, why });
-    let why_not = obstacle(partition);
-    if !why_not.is_empty() {
-        return impossible(why_not.to_owned());
+    if let Some(why) = obstacle(partition) {
+        return impossible(why);
     }
     let runs = |replica: Replica| {
         let held = replies.get(&replica.node)?.held.filter(|held| held.replica == replica.id)?;
@@ -178,12 +232,11 @@ pub fn choose_survivor(
     };
     let left: Vec<(Replica, SurveyedReplica)> = partition.replicas().filter_map(runs).collect();
     // A node that answers counts as a live member, even if its replica does not run: the replica may still be starting.
-    let in_contact = |node: NodeId| silence_ms(replies, node).is_some_and(|silence| silence < SILENT_AFTER_MS);
     let live: Vec<NodeId> = partition
         .members
         .iter()
         .map(|member| member.node)
-        .filter(|node| in_contact(*node) && !unsound.contains(node))
+        .filter(|node| !is_silent(replies, *node) && !unsound.contains(node))
         .collect();
     let members = partition.members.len();
     if live.len() > members / 2 || left.iter().any(|(replica, held)| held.confirmed && !unsound.contains(&replica.node))
@@ -201,7 +254,7 @@ pub fn choose_survivor(
     let nodes: Vec<NodeId> = partition.replicas().map(|replica| replica.node).collect();
     let running: Vec<NodeId> = left.iter().map(|(replica, _)| replica.node).collect();
     let wanted = left.iter().filter(|(replica, _)| from.is_none_or(|from| from == replica.node));
-    let best = wanted.max_by_key(|(replica, held)| (held.last_term, held.last_index, Reverse(replica.id)));
+    let best = wanted.max_by_key(|(_, held)| held.rank());
     let term = left.iter().map(|(_, held)| held.term).max().unwrap_or(0);
     match (best, from) {
         (Some((survivor, held)), _) => Ok(Survivor { survivor: *survivor, held: *held, term }),
@@ -226,18 +279,22 @@ pub fn silence_ms(replies: &BTreeMap<NodeId, SurveyReply>, node: NodeId) -> Opti
     replies.values().filter_map(|reply| reply.silence_ms.get(&node).copied().flatten()).min()
 }
 
-/// Why this partition cannot be recovered, whatever its members report. Empty if it can.
-pub(super) const fn obstacle(partition: &Partition) -> &'static str {
-    if partition.id.0 == DRIVER.0 {
-        return "it is the placement driver's own, which alone could decide about that; bring its nodes back, or see `meridian cluster recover`";
+/// Why this partition cannot be recovered, whatever its members report.
+pub(super) fn obstacle(partition: &Partition) -> Option<String> {
+    if partition.id == DRIVER {
+        let why = "it is the placement driver's own, which alone could decide about that; bring its nodes back, or see `meridian \
+                   cluster recover`";
+        return Some(why.to_owned());
     }
-    if partition.split.is_some() {
-        return "it is being split, which cannot be cancelled; bring one of its nodes back";
+
+    match &partition.merge {
+        Some(PendingMerge { with: left, task: MergeTask::Seal, .. }) => Some(format!(
+            "it is being merged into {left}, which cancels that within seconds; if {left} has lost its quorum, too, run `meridian \
+             partition recover {left}` first"
+        )),
+        None if partition.split.is_none() => None,
+        _ => Some("it is being split or merged; try again".to_owned()),
     }
-    if partition.merge.is_some() {
-        return "it is being merged with a neighbour; bring one of its nodes back, which completes or cancels that";
-    }
-    ""
 }
 
 fn shown<T: ToString>(ids: &[T]) -> String {

@@ -485,7 +485,7 @@ impl Call<'_> {
     pub(super) fn no_rows(&self, none: kv::NoRows) -> Error {
         let id = self.partition.id;
         match none {
-            kv::NoRows::NotOwned(refusal) => return Error::from(refusal).hint(self.node.hint(id)),
+            kv::NoRows::NotOwned(refusal) => return self.node.not_owned(id, refusal.into()),
             kv::NoRows::Locked(lock) => return self.locked(Error::from(*lock)),
             kv::NoRows::Forgotten => {}
         }

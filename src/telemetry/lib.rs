@@ -101,7 +101,7 @@ catalogue! {
     WATCH_CHANGES_TOTAL: counter = "meridian_watch_changes_total";
     /// Requests refused because a budget was used up. Label `budget`: `node_writes`, `node_bytes`, `partition_writes`,
     /// `partition_bytes`, `queue_time`, `deadline`, `free_memory`, `memory`, `disk` and `quota`, which never refuse deletes;
-    /// `partition_queue`, `proposed_bytes`, `link` and `rate`, which do; `answer_bytes`, which refuses requests whose answers are large;
+    /// `partition_queue`, `proposed_bytes`, `link`, `rate` and `split_log`, which do; `answer_bytes`, which refuses requests whose answers are large;
     /// `request_bytes`, which refuses large requests that one connection sends at once.
     ADMISSION_REJECTED_TOTAL: counter = "meridian_admission_rejected_total";
     /// The used part of a budget. Label `budget`: `node_writes`, `node_bytes`, `request_bytes`, `answer_bytes`, `memory` and `disk` (bytes).

@@ -4,7 +4,7 @@
 use crate::{
     artifacts::keep,
     coverage::Coverage,
-    etcd,
+    dense, etcd,
     plan::Plan,
     run::{Outcome, run},
     scenarios::large,
@@ -28,6 +28,7 @@ const COMMANDS: [&str; 7] = ["run", "stores", "soak", "shrink", "large", "plan",
 
 /// A soak of at least this many seeds must have covered enough.
 const GATED_SEEDS: u64 = 100;
+const GATED_DENSE_SEEDS: u64 = 400;
 
 /// One of this many seeds of a soak also runs the scenario of busy etcd stores.
 const STORES_EVERY: u64 = 3;
@@ -70,6 +71,9 @@ pub(crate) enum Sim {
         /// Store the plans that fail as they are
         #[arg(long)]
         no_shrink: bool,
+        /// Run dense plans instead of random ones
+        #[arg(long)]
+        dense: bool,
     },
     /// Make a failing plan smaller; it still fails in the same way
     Shrink(Which),
@@ -97,6 +101,9 @@ pub(crate) enum Sim {
 pub(crate) struct Which {
     #[arg(long)]
     seed: Option<u64>,
+    /// The seed of a dense plan
+    #[arg(long, value_name = "SEED")]
+    dense: Option<u64>,
     #[arg(long, value_name = "FILE")]
     plan: Option<PathBuf>,
 }
@@ -109,10 +116,25 @@ impl Which {
                 let plan = Plan::from_json(&text).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
                 (path.file_stem().unwrap().to_string_lossy().into_owned(), plan)
             }
-            (None, seed) => {
-                let seed = seed.expect("one of the two is required");
-                (seed.to_string(), Plan::of(seed))
-            }
+            (None, Some(seed)) => Generator::Random.plan(seed),
+            (None, None) => Generator::Dense.plan(self.dense.expect("one of the three is required")),
+        }
+    }
+}
+
+/// The two ways to make a plan from a seed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Generator {
+    Random,
+    Dense,
+}
+
+impl Generator {
+    /// The plan of a seed, and its name.
+    fn plan(self, seed: u64) -> (String, Plan) {
+        match self {
+            Self::Random => (seed.to_string(), Plan::of(seed)),
+            Self::Dense => (format!("dense-{seed}"), dense::plan(seed)),
         }
     }
 }
@@ -164,7 +186,10 @@ impl Sim {
                 }
                 ExitCode::SUCCESS
             }
-            Self::Soak { hours, seeds, jobs, from, no_shrink } => soak(hours, seeds, jobs, from, !no_shrink),
+            Self::Soak { hours, seeds, jobs, from, no_shrink, dense } => {
+                let generator = if dense { Generator::Dense } else { Generator::Random };
+                soak(generator, hours, seeds, jobs, from, !no_shrink)
+            }
         }
     }
 }
@@ -211,13 +236,13 @@ impl Seeds {
 }
 
 /// Runs the plan of a seed. Returns what it covered and whether it passed.
-pub(crate) fn run_seed(seed: u64) -> (Coverage, Result<(), String>) {
-    let plan = Plan::of(seed);
+pub(crate) fn run_seed(generator: Generator, seed: u64) -> (Coverage, Result<(), String>) {
+    let (name, plan) = generator.plan(seed);
     let began = Instant::now();
     let outcome = run(&plan, false);
     let mut seen = Coverage::default();
     seen.add(&outcome, began.elapsed());
-    let passed = if outcome.failures.is_empty() { Ok(()) } else { Err(explain(&seed.to_string(), &plan, &outcome)) };
+    let passed = if outcome.failures.is_empty() { Ok(()) } else { Err(explain(&name, &plan, &outcome)) };
     (seen, passed)
 }
 
@@ -230,7 +255,14 @@ fn run_stores(seed: u64) -> bool {
     faults.is_empty()
 }
 
-fn soak(hours: Option<f64>, count: Option<u64>, jobs: usize, from: u64, shrinks: bool) -> ExitCode {
+fn soak(
+    generator: Generator,
+    hours: Option<f64>,
+    count: Option<u64>,
+    jobs: usize,
+    from: u64,
+    shrinks: bool,
+) -> ExitCode {
     let until = hours.map(|hours| Instant::now() + Duration::from_secs_f64(hours * 3_600.0));
     let usual = if until.is_some() { u64::MAX } else { GATED_SEEDS };
     let count = count.unwrap_or(usual);
@@ -238,14 +270,17 @@ fn soak(hours: Option<f64>, count: Option<u64>, jobs: usize, from: u64, shrinks:
     let all = Mutex::new(Coverage::default());
     std::thread::scope(|scope| {
         for _ in 0..jobs.max(1) {
-            scope.spawn(|| soak_seeds(&seeds, &all, shrinks));
+            scope.spawn(|| soak_seeds(generator, &seeds, &all, shrinks));
         }
     });
     let all = all.into_inner().unwrap();
     println!("{all}");
     println!("{}", serde_json::to_string(&all).expect("plain data"));
-    let gaps = all.gaps();
-    let vacuous = all.seeds >= GATED_SEEDS && !gaps.is_empty();
+    let (gaps, gated_seeds) = match generator {
+        Generator::Random => (all.gaps(), GATED_SEEDS),
+        Generator::Dense => (all.gaps_of_dense(), GATED_DENSE_SEEDS),
+    };
+    let vacuous = all.seeds >= gated_seeds && !gaps.is_empty();
     if vacuous {
         println!("too little was seen of\n  {}", gaps.join("\n  "));
     }
@@ -253,13 +288,13 @@ fn soak(hours: Option<f64>, count: Option<u64>, jobs: usize, from: u64, shrinks:
 }
 
 /// One thread of a soak. The first plan that fails in a new way is made smaller at once.
-fn soak_seeds(seeds: &Seeds, all: &Mutex<Coverage>, shrinks: bool) {
+fn soak_seeds(generator: Generator, seeds: &Seeds, all: &Mutex<Coverage>, shrinks: bool) {
     static KNOWN: Mutex<Vec<std::collections::BTreeSet<String>>> = Mutex::new(Vec::new());
     while let Some(seed) = seeds.take() {
-        if seed.is_multiple_of(STORES_EVERY) && !run_stores(seed) {
+        if generator == Generator::Random && seed.is_multiple_of(STORES_EVERY) && !run_stores(seed) {
             all.lock().unwrap().failed += 1;
         }
-        let plan = Plan::of(seed);
+        let (name, plan) = generator.plan(seed);
         let began = Instant::now();
         let outcome = run(&plan, false);
         {
@@ -272,7 +307,7 @@ fn soak_seeds(seeds: &Seeds, all: &Mutex<Coverage>, shrinks: bool) {
         if outcome.failures.is_empty() {
             continue;
         }
-        println!("{}", explain(&seed.to_string(), &plan, &outcome));
+        println!("{}", explain(&name, &plan, &outcome));
         let signature = signature(&outcome.failures);
         let new = {
             let mut known = KNOWN.lock().unwrap();
@@ -284,7 +319,7 @@ fn soak_seeds(seeds: &Seeds, all: &Mutex<Coverage>, shrinks: bool) {
             && shrinks
             && let Some(small) = shrink(&plan, Budget::QUICK.ending_by(seeds.until))
         {
-            println!("{}", keep_small(&seed.to_string(), &small));
+            println!("{}", keep_small(&name, &small));
         }
     }
 }

@@ -4,6 +4,7 @@
 //! each kind of fault, elections, snapshots and so on. Otherwise the suite fails ([`Coverage::gaps`]).
 
 use crate::{features, plan, run::Outcome};
+use meridian_base::points::Point;
 use std::{collections::BTreeMap, fmt, time::Duration};
 
 /// The share of operations with an unknown outcome must be below this.
@@ -42,6 +43,13 @@ impl Coverage {
 
     fn count(&self, name: &str) -> u64 {
         self.counts.get(name).copied().unwrap_or(0)
+    }
+
+    /// What these dense plans have not covered: each point must have been hit by a crash.
+    pub(crate) fn gaps_of_dense(&self) -> Vec<String> {
+        let crashes = Point::ALL.iter().map(|point| format!("crash-at/{}", point.name()));
+        let wanted = crashes.chain(["copies/checked", "lost-majority/recovered"].map(str::to_owned));
+        wanted.filter(|name| self.count(name) == 0).map(|name| format!("{name}: 0, not 1")).collect()
     }
 
     /// What these seeds have not covered enough, a line each.

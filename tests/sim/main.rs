@@ -8,6 +8,7 @@
 //! |---|---|
 //! | `world` | the simulated machines, the nodes on them, and the network |
 //! | `plan` | a random run as data: the cluster, the workloads, and which faults come when |
+//! | `dense` | short plans with faults at the named points of splits, merges, moves and recoveries |
 //! | `faults` | the kinds of faults, and the code that causes and ends them |
 //! | `run` | runs a plan, and checks all promises |
 //! | `features` | TTLs, quotas, recoveries, etcd's store, ordered watches and mirrors in a run: their clients and checkers |
@@ -35,6 +36,7 @@ mod client;
 mod command;
 mod coverage;
 mod damage;
+mod dense;
 mod ended;
 mod etcd;
 mod faults;

@@ -92,6 +92,9 @@ pub(crate) struct Plan {
     /// With servers: clients lose their first node at the end of the run.
     #[serde(default)]
     pub(crate) first_node: Option<FirstNodeLost>,
+    /// Set in [dense plans](crate::dense).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) dense: Option<crate::dense::Dense>,
 }
 
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
@@ -298,6 +301,7 @@ impl Plan {
             lasting: None,
             spell: None,
             first_node: None,
+            dense: None,
         };
         let plan = Self { lasting: Lasting::of(&plan), spell: Spell::of(&plan), ..plan };
         Self { timings: Timing::of(&plan), first_node: FirstNodeLost::of(&plan), ..plan }

@@ -10,6 +10,7 @@
 
 use crate::{
     backups::with_recovery,
+    dense::{self, Subject},
     faults::{
         Fault, Target, Way,
         lasting::Lasting,
@@ -285,6 +286,10 @@ fn provocation(bug: Bug) -> Provocation {
             cut_then_dark,
             &["false-alarm", "liveness: ", "lost-", "stale-"],
         ),
+        Bug::ParentLogPurgedEarly => new(300, &[], &[], dense_splits, &["copy-given-up"]),
+        Bug::SkippedChildStaysClosed => new(300, &[], &[], dense_splits, &["liveness: "]),
+        Bug::PendingChangeStopsRecovery => new(10, &[], &[], dense_recovery, &["liveness: all partitions serve"]),
+        Bug::RecoveryDropsChild => new(20, &[], &[], dense_recovery, &["recovery-dropped-rows"]),
         Bug::SealIgnoredAtRead => {
             new(10, &[Register], &[], merged_unheard, &["lost-write", "stale-read", "resurrected", "not-linearizable"])
         }
@@ -741,6 +746,14 @@ pub(crate) fn trials() -> Vec<Trial> {
         trials.push(Trial::test("planted::table", table));
     }
     trials
+}
+
+fn dense_splits(plan: &mut Plan) {
+    *plan = dense::plan_about(plan.seed, Subject::Splits);
+}
+
+fn dense_recovery(plan: &mut Plan) {
+    *plan = dense::plan_about(plan.seed, Subject::Recovery);
 }
 
 /// One node stays full, and another one drained.

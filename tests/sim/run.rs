@@ -9,13 +9,18 @@
 //! 7. In some plans, the cluster must then work with [slow](crate::faults::slow) links and disks.
 //! 8. In others, clients must get answers without their [first node](crate::faults::first_node).
 //!
+//! A [dense plan](crate::dense) has no steps 6 to 8, but may end with a lost majority.
+//!
 //! Then checkers examine the answers that all clients got.
 
 use crate::{
-    backups, ended,
+    backups,
+    dense::copies::Copies,
+    ended,
     faults::{
         Fault,
         nemesis::{Nemesis, split_points},
+        points::Hooked,
         replica_counts,
     },
     features,
@@ -83,6 +88,7 @@ pub(crate) fn run(plan: &Plan, keep_trace: bool) -> Outcome {
     let (mut outcome, panics) = simulate_noting_panics(plan.seed, settings(plan, keep_trace), {
         let (plan, failures) = (Arc::new(plan.clone()), Arc::clone(&failures));
         async move |world| {
+            let _hooked = plan.dense.map(|_| Hooked::new(&world));
             let course = Course::new(world, plan, failures);
             // In a task of its own, so that there is a result even if it panics.
             let _panicked = spawn({
@@ -196,6 +202,7 @@ impl Course {
         let upgrading = plan.upgrade_at_ms.map(upgrade);
         let room = room::start(world, plan);
         let backups = OptionFuture::from(plan.backups.map(|asked| backups::start(world, asked, &self.failures))).await;
+        let copies = plan.dense.map(|_| Copies::watch(world, &self.failures));
         let nemesis = Nemesis::new(world, plan, self.recorders.to_vec());
         nemesis.run().await;
         features.end_faults().await;
@@ -224,12 +231,23 @@ impl Course {
             self.power_loss().await;
             self.demand_equality("after a restart of everything").await;
             features.check_at_rest().await;
-            OptionFuture::from(plan.lasting.map(|lasting| lasting.run(world, &self.failures))).await;
-            OptionFuture::from(plan.spell.map(|spell| spell.run(world, &self.failures))).await;
-            ended::forget_nodes(world, &self.failures).await;
-            OptionFuture::from(plan.first_node.map(|lost| lost.run(world, WORKS_WITHIN, &self.failures))).await;
+            self.run_endings(copies.as_deref()).await;
         }
         watching.abort();
+    }
+
+    /// The steps after the checks of the workloads.
+    async fn run_endings(&self, copies: Option<&Copies>) {
+        let (world, plan) = (&self.world, &self.plan);
+        if let Some((dense, copies)) = plan.dense.zip(copies) {
+            OptionFuture::from(dense.ending.map(|ending| ending.run(world, copies, &self.failures))).await;
+            return;
+        }
+
+        OptionFuture::from(plan.lasting.map(|lasting| lasting.run(world, &self.failures))).await;
+        OptionFuture::from(plan.spell.map(|spell| spell.run(world, &self.failures))).await;
+        ended::forget_nodes(world, &self.failures).await;
+        OptionFuture::from(plan.first_node.map(|lost| lost.run(world, WORKS_WITHIN, &self.failures))).await;
     }
 
     fn set_phase(&self, phase: Phase) {

@@ -2,9 +2,9 @@
 //! and the random plans of fixed seeds. These together must also cover enough ([`Coverage::gaps`]).
 
 use crate::{
-    command,
+    command::{self, Generator},
     coverage::Coverage,
-    damage, ended,
+    damage, dense, ended,
     etcd::{self, outages as etcd_outages},
     faults::{replica_counts, timings},
     missed_changes,
@@ -28,6 +28,9 @@ const SAMPLE_SEEDS: usize = 12;
 /// If the plans leave a gap in the coverage, up to this many more seeds run. The rarest events come in about one seed
 /// of twenty. So 60 seeds miss such an event in one run of 22, and 300 seeds in one of five million.
 const SPARE_SEEDS: usize = 240;
+/// Number of dense plans, and of those among them that are in the sample of a plain `.ci/run`.
+const DENSE_SEEDS: u64 = 80;
+const DENSE_SAMPLE_SEEDS: u64 = 24;
 /// The lowest seed that can be chosen.
 const FIRST_SEED: u64 = 1_000;
 /// The seeds are chosen among this many.
@@ -56,6 +59,7 @@ pub(crate) fn trials() -> Vec<Trial> {
         checks::SCENARIOS,
         clocks::SCENARIOS,
         damage::SCENARIOS,
+        dense::scenarios::SCENARIOS,
         disconnects::SCENARIOS,
         etcd::SCENARIOS,
         etcd_outages::SCENARIOS,
@@ -103,6 +107,12 @@ pub(crate) fn trials() -> Vec<Trial> {
         trials.push(if index < QUICK_SEEDS { trial } else { slow(trial) });
     }
     trials.push(slow(Trial::test("seeds::together_they_saw_enough", enough)));
+    for seed in 1..=DENSE_SEEDS {
+        let module = if seed <= DENSE_SAMPLE_SEEDS { "seeds::sample" } else { "seeds" };
+        trials.push(slow(Trial::test(format!("{module}::dense_{seed}"), move || {
+            Ok(command::run_seed(Generator::Dense, seed).1?)
+        })));
+    }
     #[cfg(debug_assertions)]
     trials.extend(crate::planted::trials());
     let is_slow = |trial: &Trial| SLOW.iter().any(|prefix| trial.name().starts_with(prefix));
@@ -180,7 +190,7 @@ fn chosen() -> &'static [u64] {
 /// Runs the chosen seed with this index, only once. Returns what it covered and whether it passed.
 fn ran(index: usize) -> &'static (Coverage, Result<(), String>) {
     static RAN: [OnceLock<(Coverage, Result<(), String>)>; SEEDS] = [const { OnceLock::new() }; SEEDS];
-    RAN[index].get_or_init(|| command::run_seed(chosen()[index]))
+    RAN[index].get_or_init(|| command::run_seed(Generator::Random, chosen()[index]))
 }
 
 /// Checks that the seeds together cover enough. Runs those that no other test has run, and then spare seeds until there
@@ -192,7 +202,7 @@ fn enough() -> Result<(), Failed> {
         if all.gaps().is_empty() {
             break;
         }
-        let (seen, passed) = command::run_seed(*seed);
+        let (seen, passed) = command::run_seed(Generator::Random, *seed);
         passed?;
         all.join(&seen);
     }

@@ -10,6 +10,7 @@ use crate::{
         addresses::{self, Addresses, Book, Learning},
         clock::{FakeClock, WALL_BEGAN_MS},
         parts::Files,
+        points::Points,
         timings::{self, Timing},
     },
     gateways::Pipelines,
@@ -196,6 +197,7 @@ struct Inner {
     addresses: Arc<Addresses>,
     withheld: Arc<Withheld>,
     pipelines: Pipelines,
+    points: Points,
     trace: Arc<Trace>,
     machines: Mutex<BTreeMap<u64, Machine>>,
     /// How often things have happened, by name.
@@ -264,6 +266,7 @@ pub(crate) fn simulate_noting_panics<T>(
             addresses: Arc::default(),
             withheld: Arc::default(),
             pipelines: Pipelines::default(),
+            points: Points::default(),
             counts: Mutex::default(),
             owned: Mutex::default(),
             rng: Mutex::new(stream(seed, "world")),
@@ -343,6 +346,10 @@ impl World {
 
     pub(crate) fn withheld(&self) -> &Withheld {
         &self.0.withheld
+    }
+
+    pub(crate) fn points(&self) -> &Points {
+        &self.0.points
     }
 
     pub(crate) fn pipelines(&self) -> &Pipelines {

@@ -104,7 +104,23 @@ impl Store {
         let mut restore = Restore::new();
         let right = restore.feed(snapshot).and_then(|()| restore.into_state());
         // The leader restored this snapshot without an error before it proposed the entry.
-        let mut right = right.expect("the leader checks the state before it proposes to absorb it");
+        self.join(right.expect("the leader checks the state before it proposes to absorb it"));
+    }
+
+    /// For a recovery: takes in the rows of the right neighbour, as a merge does. Does nothing if `right` is no such neighbour.
+    pub fn append(&mut self, right: Self) {
+        self.join(right.state);
+    }
+
+    /// For a recovery: the part of this state that lies in `span`. Its log begins again, as that of a child does.
+    #[must_use]
+    pub fn into_part(mut self, span: &Span) -> Self {
+        self.state.applied = 0;
+        self.reset_bounds(SEED_INDEX, self.span().intersect(span), self.epoch());
+        self
+    }
+
+    fn join(&mut self, mut right: State) {
         let bounds = &mut self.state.bounds;
         if bounds.span().end.as_ref() != Some(&right.bounds.span().start) || right.bounds.layout() != bounds.layout() {
             return;

@@ -32,7 +32,7 @@ use meridian_telemetry as telemetry;
 use parking_lot::Mutex;
 use std::{
     sync::{
-        Arc,
+        Arc, Weak,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
@@ -153,6 +153,8 @@ struct Backlog {
     /// The other nodes that get these writes, and when they were looked up.
     members: Vec<NodeId>,
     members_at: Option<Instant>,
+    /// Writes are refused while this child of a split lacks its quorum.
+    awaited_child: Weak<PartitionId>,
 }
 
 impl Backlog {
@@ -302,6 +304,7 @@ impl Admission {
             travel_time: Duration::ZERO,
             members: Vec::new(),
             members_at: None,
+            awaited_child: Weak::new(),
         };
         PartitionAdmission { id, node: Arc::clone(self), backlog: Arc::new(Mutex::new(backlog)) }
     }
@@ -311,6 +314,11 @@ impl PartitionAdmission {
     /// Sets the time that links and disks need for the unanswered writes. It does not count as waiting.
     pub(crate) fn set_travel_time(&self, time: Duration) {
         self.backlog.lock().travel_time = time;
+    }
+
+    /// Refuses all writes until `child` is dropped.
+    pub(crate) fn refuse_writes_for(&self, child: &Arc<PartitionId>) {
+        self.backlog.lock().awaited_child = Arc::downgrade(child);
     }
 
     /// Asks `find` for the other nodes that have a replica, unless that was done lately.
@@ -438,6 +446,15 @@ impl WritePermit {
             let message = format!("this member of {} has lost files; see `meridian cluster doctor`", self.partition.id);
             return Err(Error::new(Reason::LeaderUnknown, message).outcome(Outcome::NotApplied).retry_after(100));
         }
+        if let Some(child) = backlog.awaited_child.upgrade() {
+            let message = format!(
+                "{} keeps its log until {child}, which is split from it, has a quorum, and that log is full; see `meridian \
+                 cluster doctor`; reads go on",
+                self.partition.id
+            );
+            return Err(refusal("split_log", ErrorKind::Overloaded, message).retry_after(RETRY_SHORT_MS));
+        }
+
         let adds = write.op.adds();
         if adds {
             self.check_memory()?;

@@ -10,7 +10,7 @@ use futures_util::future::BoxFuture;
 use lock_waits::LockWaits;
 use meridian_base::{
     feature::{ClusterLevel, Level},
-    key::Span,
+    key::{PartitionId, Span},
     plant::{Bug, planted},
 };
 use meridian_kv as kv;
@@ -19,8 +19,8 @@ use meridian_raft::{LogPosition, Machine, Restorer};
 use parking_lot::Mutex;
 use std::{
     collections::BTreeMap,
-    sync::Arc,
     sync::atomic::{AtomicBool, Ordering},
+    sync::{Arc, Weak},
 };
 use tokio::sync::{Notify, watch};
 use trail::Trail;
@@ -38,10 +38,24 @@ pub(super) fn empty_command() -> Bytes {
     kv::Command { stamp: 0, writes: Vec::new() }.encode()
 }
 
+/// While this exists, the parent of a split takes no snapshot: see [`crate::reshape::held_logs`].
+#[derive(Debug)]
+pub(crate) struct HeldLog {
+    /// The parent's machine and its admission of writes have weak references to this.
+    pub(crate) child: Arc<PartitionId>,
+    /// The version of the map that has asked for the split.
+    pub(crate) map_version: u64,
+    /// The counter of the parent, and its value at the split.
+    pub(crate) parent: Arc<Loaded>,
+    pub(crate) bytes_at_split: u64,
+}
+
 /// The children that splits have created on this node and that are not open yet ([`super::reshape::children`] opens them).
 #[derive(Debug, Default)]
 pub struct NewChildren {
     waiting: Mutex<Vec<NewChild>>,
+    /// The logs of the parents whose children may lack a quorum.
+    pub(super) held_logs: Mutex<Vec<HeldLog>>,
     /// Notified when there is a new child.
     added: Arc<Notify>,
     /// Notified after every change of a partition's bounds, because its leader may have to act on it.
@@ -74,6 +88,7 @@ impl NewChildren {
         let (waiting, rows_end_sooner) = Default::default();
         Arc::new(Self {
             waiting,
+            held_logs: Mutex::default(),
             added,
             bounds_changed,
             rows_end_sooner,
@@ -82,9 +97,20 @@ impl NewChildren {
         })
     }
 
+    /// A list of its own, for the replay of a log whose children the node does not open.
+    pub(super) fn detached(&self) -> Arc<Self> {
+        Self::new(Arc::default(), Arc::default(), self.feature_level.clone())
+    }
+
     /// Notified when a row was written that ends before all others of its partition.
     pub(super) fn rows_end_sooner(&self) -> Arc<Notify> {
         Arc::clone(&self.rows_end_sooner)
+    }
+
+    /// The spans of the children.
+    #[must_use]
+    pub fn spans(&self) -> Vec<Span> {
+        self.waiting.lock().iter().map(|new| new.child.store.span().clone()).collect()
     }
 
     pub(super) fn take(&self) -> Vec<NewChild> {
@@ -108,6 +134,8 @@ pub struct PartitionMachine {
     new_children: Arc<NewChildren>,
     /// Each child that is not durable yet holds a [`Claim`] on this.
     claims: Arc<watch::Sender<()>>,
+    /// The child of the latest split, while it [holds the log](HeldLog). A split begins only after the one before has ended.
+    unconfirmed_child: Weak<PartitionId>,
     /// The requests that wait for changes of these rows. A machine that is restored from a snapshot gets the same ones.
     watchers: Arc<Watchers>,
     /// The requests that wait for locks. A restored machine gets the same ones, too.
@@ -125,6 +153,7 @@ impl PartitionMachine {
             store,
             new_children,
             claims: Arc::default(),
+            unconfirmed_child: Weak::new(),
             watchers: Arc::default(),
             lock_waits: Arc::default(),
             loaded: Arc::default(),
@@ -236,12 +265,21 @@ impl PartitionMachine {
 
     fn reshape(&mut self, at: LogPosition, reshape: &kv::Reshape) {
         if let Some(child) = self.store.reshape(at.index, at.term, reshape) {
+            self.hold_log(&child.split);
             self.new_children.add(NewChild { child, claim: self.claims.subscribe(), parent: Arc::clone(&self.loaded) });
             self.new_children.added.notify_one();
         }
         self.extend_trail(at.index);
         self.new_children.bounds_changed.notify_one();
         self.wake_all();
+    }
+
+    fn hold_log(&mut self, split: &kv::Split) {
+        let child = Arc::new(split.child);
+        self.unconfirmed_child = Arc::downgrade(&child);
+        let parent = Arc::clone(&self.loaded);
+        let held = HeldLog { child, map_version: split.map_version, bytes_at_split: parent.bytes(), parent };
+        self.new_children.held_logs.lock().push(held);
     }
 
     fn restorer_with(&self, restore: kv::Restore) -> Box<dyn Restorer<Self>> {
@@ -303,6 +341,12 @@ impl Machine for PartitionMachine {
 
     fn may_freeze(&self) -> bool {
         self.claims.receiver_count() == 0 || planted(Bug::ChildForgotten)
+    }
+
+    fn holds_log(&self) -> bool {
+        self.unconfirmed_child.strong_count() > 0
+            && !planted(Bug::ParentLogPurgedEarly)
+            && !planted(Bug::SkippedChildStaysClosed)
     }
 
     fn freezable(&self) -> BoxFuture<'static, ()> {

@@ -1,13 +1,13 @@
-//! What a [`Partition`] accepts while the memory or the disk of a member is full.
+//! What a [`Partition`] accepts while its log, or the memory or the disk of a member, is full.
 
 use super::{Partition, PartitionContext};
 use crate::{limits::admission::WritePermit, limits::full::Full};
 use meridian_base::{
-    key::NodeId,
+    key::{NodeId, PartitionId},
     plant::{Bug, planted},
 };
 use meridian_raft::Status;
-use std::sync::atomic::Ordering;
+use std::sync::{Arc, atomic::Ordering};
 use tokio::time::Instant;
 
 impl Partition {
@@ -30,6 +30,11 @@ impl Partition {
         let full_learner = || liveness.full_among(&status.learners, false);
         let full = liveness.full_among(&status.voters, !are_spared).or_else(full_learner);
         self.admission.permit(deadline, full).ignoring_disk(are_spared)
+    }
+
+    /// Refuses all writes until `child` is dropped, because the log cannot be purged before: see [`crate::reshape::held_logs`].
+    pub(crate) fn refuse_writes_for(&self, child: &Arc<PartitionId>) {
+        self.admission.refuse_writes_for(child);
     }
 
     /// Whether the partition goes on without this replica, because the disk here is full. It then answers no requests.

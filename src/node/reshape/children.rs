@@ -9,6 +9,7 @@
 //! * a parent takes and installs no snapshot, purges no log and is not destroyed before every child that it created
 //!   here is durable. Only if this takes longer than [`durable_deadline`] is a parent that the map removes destroyed
 //!   all the same;
+//! * a parent takes no snapshot before a quorum has its child ([`super::held_logs`]);
 //! * in the node's log, the records of a child come after the entry that created it, and after the record that this
 //!   entry is committed. So a node that finds a child in its log can create it again without asking other nodes;
 //! * a child is not destroyed because of an old map that does not contain it yet.
@@ -18,7 +19,10 @@ use crate::{
     leadership::leaders,
     machines::{NewChild, PartitionMachine},
 };
-use meridian_base::key::{PartitionId, Replica};
+use meridian_base::{
+    key::Replica,
+    points::{self, Point},
+};
 use meridian_env as env;
 use meridian_kv as kv;
 use meridian_log::Recovered;
@@ -53,6 +57,7 @@ pub(crate) async fn open_one(node: &Arc<Node>, map: &Map, new: NewChild) -> bool
     // Held until `open` has returned. If the child cannot be opened, `restart_parents` restarts the parents on which
     // there is a claim.
     let _claim = new.claim.clone();
+    points::pass(Point::ChildCreated, child).await;
     let opened = match begin(node, map, &new).await {
         Ok(None) => return true,
         Ok(Some((replica, found))) => open(node, replica, found, new).await,
@@ -95,6 +100,7 @@ async fn begin(node: &Node, map: &Map, new: &NewChild) -> io::Result<Option<(Rep
 
 async fn open(node: &Arc<Node>, here: Replica, found: Recovered, new: NewChild) -> io::Result<()> {
     let NewChild { child: kv::Child { split, store }, claim, .. } = new;
+    points::pass(Point::ChildSeeded, split.child).await;
     let replicas = &node.replicas;
     let seed = raft::Seed::new(&split.members, split.leader, raft::SEED_AT)?;
     let machine =
@@ -107,6 +113,7 @@ async fn open(node: &Arc<Node>, here: Replica, found: Recovered, new: NewChild) 
             if split.leader == here.id {
                 env::spawn(campaign(group));
             }
+            points::pass(Point::ChildOpened, split.child).await;
             Ok(())
         }
         Err(error) => {
@@ -135,20 +142,13 @@ pub(crate) async fn restart_parents(node: &Node) {
     }
 }
 
-/// The partition that is being split into itself and this child. `None` once the map contains the child.
-pub(crate) fn parent_of(map: &Map, child: PartitionId) -> Option<PartitionId> {
-    let is_parent =
-        |partition: &&placement::Partition| partition.split.as_ref().is_some_and(|split| split.child == child);
-    map.partition_table().values().find(is_parent).map(|parent| parent.id)
-}
-
 /// Whether the map wants this replica of a new child. True if the map is older than the split, because it cannot
 /// contain the child.
 pub(crate) fn is_expected(map: &Map, split: &kv::Split, here: Replica) -> bool {
     let contains = |partition: &placement::Partition| partition.replica_on(here.node) == Some(here);
     map.version() < split.map_version
         || map.partition(split.child).is_some_and(contains)
-        || parent_of(map, split.child).is_some()
+        || map.parent_of(split.child).is_some()
 }
 
 async fn campaign(group: Group<PartitionMachine>) {
@@ -170,7 +170,7 @@ mod tests {
         SplitAt, split_partition,
         testing::{Disk, PATIENCE, founder, put, put_value},
     };
-    use meridian_base::feature::Level;
+    use meridian_base::{feature::Level, key::PartitionId};
     use tokio::time::Instant;
 
     /// Splits the only partition of a node whose disk has no space for snapshots, and writes to both halves. Then calls

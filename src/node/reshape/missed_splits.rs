@@ -8,6 +8,7 @@
 //! After such a snapshot, the child is opened even before the map names it ([`was_skipped`]). If another member has failed, the
 //! child needs this one for its quorum, without which the split never ends.
 
+use super::last_copies;
 use crate::{CONTACT_LOST_AFTER, Node, replicas::ParentProgress};
 use bytes::Bytes;
 use meridian_base::{
@@ -37,11 +38,15 @@ pub(crate) fn due(node: &Node, map: &Map) -> Option<Instant> {
     is_any_waiting.then(|| Instant::now() + LOOK_EVERY)
 }
 
-/// For a pending split whose child this node has not begun: whether the parent has passed it by a snapshot.
+/// For a pending split whose child this node has not begun: whether the parent has passed it by a snapshot, or can only do so.
 pub(crate) fn was_skipped(node: &Node, parent: &Partition) -> bool {
+    let Some(here) = node.partition(parent.id) else { return false };
+    // A parent that is itself a new child may have no snapshot anywhere, and takes none before its own child has a quorum.
+    let needs_snapshot = parent.is_new_child() && last_copies::is_empty(&here);
+
     // In this order, because a parent can apply its split at any moment.
-    let has_passed = node.partition(parent.id).is_some_and(|here| here.epoch() > parent.epoch.bounds);
-    has_passed && node.replicas.new_children.is_empty()
+    let has_passed = here.epoch() > parent.epoch.bounds;
+    (has_passed || needs_snapshot) && node.replicas.new_children.is_empty() && !planted(Bug::SkippedChildStaysClosed)
 }
 
 /// Whether a replica that does not run must not be opened yet, because a log on this node will create it.

@@ -1,7 +1,11 @@
 //! Makes new partitions from old ones: splits, merges and recoveries.
 
 pub(crate) mod children;
+pub(crate) mod held_logs;
+pub(crate) mod last_copies;
 pub(crate) mod merge;
 pub(crate) mod missed_splits;
 pub(crate) mod recovery;
 pub(crate) mod split;
+pub(crate) mod stuck;
+pub(crate) mod survey;

@@ -2,202 +2,42 @@
 //!
 //! An operator asks any node, which works in three steps:
 //!
-//! 1. [`survey_partition`] asks the nodes that hold a replica and those of the placement driver what they hold, and
+//! 1. [`survey_partition`](super::survey::survey_partition) asks the nodes that hold a replica and those of the placement driver what they hold, and
 //!    which nodes they are in contact with. If the partition may still have a quorum, it is left alone. Otherwise
 //!    [`placement::recovery`] chooses the replica with the latest log.
-//! 2. [`recover_partition`] sends this choice to the placement driver. The next map gives the node of that replica a
-//!    new one, as the only member.
+//! 2. [`recover_partition`] ends a pending split or merge, and sends this choice to the placement driver. The next map gives the
+//!    node of that replica a new one, as the only member.
 //! 3. That node builds the new replica from the old one ([`rebuild_replica`]).
 //!
 //! Invariants:
 //! * the old replica has stopped before its state is read, and is removed only after the new one is durable. A node
 //!   that stops in between continues where it was;
-//! * the new replica owns exactly the keys that the map says, whatever splits and merges the old one has seen.
+//! * the new replica owns exactly the keys that the map says, whatever splits and merges the old one has seen;
+//! * rows that the old replica has of other partitions stay on the node while these need them ([`last_copies`]).
 
-use super::children;
-use crate::{Node, damage::stopped::reason_of, health, machines::PartitionMachine};
-use bytes::{Buf as _, Bytes};
-use futures_util::{StreamExt as _, stream::FuturesUnordered};
+use super::{
+    children,
+    last_copies::{self, Donor},
+    survey::{RecoverySource, Survey},
+};
+use crate::{
+    Node,
+    damage::stopped::reason_of,
+    machines::{NewChild, PartitionMachine},
+};
 use meridian_base::{
     error::{Error, Outcome, Reason},
-    key::{NodeId, PartitionId, Replica},
+    key::{Replica, ReplicaId},
+    points::{self, Point},
 };
-use meridian_env as env;
 use meridian_kv as kv;
 use meridian_placement::{
     self as placement, Command, Map, Phase, RecoverPartition,
-    recovery::{BeginEmpty, SurveyReply, SurveyedReplica, Survivor, choose_survivor, is_all_lost},
+    recovery::{BeginEmpty, Survivor},
 };
-use meridian_raft::{self as raft, LogPosition, Machine as _, Role};
-use meridian_transport::{
-    Kind,
-    endpoint::{Reply, Service},
-};
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Weak},
-    time::Duration,
-};
+use meridian_raft::{self as raft, LogPosition, Machine as _};
+use std::{io, sync::Arc};
 use tokio::time::{Instant, timeout, timeout_at};
-
-/// Most time for the answer of one node to a survey.
-const SURVEY_DEADLINE: Duration = Duration::from_millis(1_000);
-
-/// Answers what this node knows about a partition that may have lost its quorum.
-pub(crate) struct SurveyService(pub(crate) Weak<Node>);
-
-impl Service for SurveyService {
-    fn handle(&self, _from: NodeId, mut body: Bytes, reply: Reply) {
-        let (Some(node), Ok(id)) = (self.0.upgrade(), body.try_get_u64()) else { return };
-        // In a task of its own: reading the state waits for entries that are being applied, and would delay other
-        // frames.
-        env::spawn(async move { reply.send(survey_here(&node, PartitionId(id)).encode()) });
-    }
-}
-
-/// What is left of a partition that may have lost its quorum.
-#[derive(Clone, Debug)]
-pub struct Survey {
-    /// The partition.
-    pub partition: placement::Partition,
-    /// The replies of the nodes.
-    pub replies: BTreeMap<NodeId, SurveyReply>,
-    /// How it continues.
-    pub choice: RecoverySource,
-}
-
-/// The first state of a recovered partition.
-#[derive(Clone, Copy, Debug)]
-pub enum RecoverySource {
-    /// That of a replica.
-    Survivor(Survivor),
-    /// No rows, on this node.
-    Empty(NodeId),
-}
-
-impl RecoverySource {
-    /// The node of the new replica.
-    #[must_use]
-    pub const fn node(&self) -> NodeId {
-        match self {
-            Self::Survivor(chosen) => chosen.survivor.node,
-            Self::Empty(node) => *node,
-        }
-    }
-}
-
-/// What this node knows about a partition.
-fn survey_here(node: &Node, id: PartitionId) -> SurveyReply {
-    let map = node.routing.map();
-    let silence = |other: NodeId| {
-        let silence =
-            if health::is_starting(node, other) { Some(Duration::ZERO) } else { node.liveness.contact(other) };
-        (other, silence.map(|silence| silence.as_millis() as u64))
-    };
-    let replicas = map.partition(id).into_iter().flat_map(placement::Partition::replicas);
-    let silence_ms = replicas.map(|replica| silence(replica.node)).collect();
-    let running = node.partition(id).filter(|here| !here.group().is_stopping());
-    let held = running.map(|here| {
-        let (status, last) = (here.group().status(), here.group().last_log());
-        let is_recent = |acked: Duration| acked < crate::CONTACT_LOST_AFTER;
-        SurveyedReplica {
-            replica: here.group().replica().id,
-            last_term: last.term,
-            last_index: last.index,
-            applied: status.applied.index,
-            term: status.term,
-            bounds: here.group().read(|machine, _| machine.store().epoch()),
-            confirmed: status.role == Role::Leader && status.quorum_acked.is_some_and(is_recent),
-        }
-    });
-    SurveyReply { held, silence_ms }
-}
-
-/// What another node knows. `None` if it does not answer.
-async fn survey_node(node: &Node, of: NodeId, id: PartitionId) -> Option<(NodeId, SurveyReply)> {
-    if of == node.id() {
-        return Some((of, survey_here(node, id)));
-    }
-    let body = Bytes::copy_from_slice(&id.0.to_be_bytes());
-    let answer = node.endpoint.call_while_moving(of, Kind::Survey, body, SURVEY_DEADLINE).await.ok()?;
-    Some((of, SurveyReply::decode(&answer).ok()?))
-}
-
-/// Finds out what is left of a partition, and from which replica it would continue: the one whose last log entry is the
-/// latest by term and index, or the one on node `from`. Changes nothing.
-///
-/// # Errors
-/// `INVALID_FIELD` if there is no such partition, if it may have a quorum or is being split or merged, or if no replica
-/// runs yet. `NO_QUORUM` if the placement driver has no quorum, because it must decide a recovery.
-pub async fn survey_partition(node: &Node, id: PartitionId, from: Option<NodeId>) -> Result<Survey, Error> {
-    let map = node.routing.map();
-    let partition = map.partition(id).cloned().ok_or_else(|| {
-        let message = format!("there is no partition {id}; `meridian partition list` shows those of a keyspace");
-        Error::field("partition", message)
-    })?;
-    let driver: BTreeSet<NodeId> = node.driver().members().iter().map(|member| member.node).collect();
-    let asked: BTreeSet<NodeId> = partition.replicas().map(|replica| replica.node).chain(driver.clone()).collect();
-    let answers: FuturesUnordered<_> = asked.into_iter().map(|of| survey_node(node, of, id)).collect();
-    let replies: BTreeMap<NodeId, SurveyReply> = answers.filter_map(std::future::ready).collect().await;
-    let answered = driver.iter().filter(|node| replies.contains_key(node)).count();
-    if answered <= driver.len() / 2 {
-        let message = format!(
-            "{answered} of the {} members of the placement driver answer, which is no quorum, and without it nothing can be \
-             recovered; start their nodes again: {}; if they are lost for good, see `meridian cluster recover`",
-            driver.len(),
-            driver.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
-        );
-        return Err(Error::new(Reason::NoQuorum, message).outcome(Outcome::NotApplied));
-    }
-
-    let choice = match node_for_empty(node, &map, &partition, &replies).filter(|_| from.is_none()) {
-        Some(host) => {
-            let what =
-                format!("no replica of {id} is left; start one of its nodes if you can, because beginning it empty");
-            node.feature_level().require(BeginEmpty::LEVEL, &what)?;
-            RecoverySource::Empty(host)
-        }
-        None => RecoverySource::Survivor(choose_survivor(
-            &partition,
-            &replies,
-            from,
-            &unsound(node, &map, &partition, from),
-        )?),
-    };
-    Ok(Survey { partition, replies, choice })
-}
-
-/// The node on which a partition begins empty. `None`: a replica may still have its rows.
-fn node_for_empty(
-    node: &Node,
-    map: &Map,
-    partition: &placement::Partition,
-    replies: &BTreeMap<NodeId, SurveyReply>,
-) -> Option<NodeId> {
-    let facts = health::node_facts(node, map);
-    let unreadable = placement::diagnosis::View::new(map, &facts, &BTreeSet::new()).unreadable(partition);
-    if !is_all_lost(partition, replies, &unreadable) {
-        return None;
-    }
-
-    // The node of an old replica is in the right zone, and had the memory for the rows.
-    let takes_replicas = |host: &NodeId| {
-        let is_full = facts.nodes.get(host).is_some_and(|known| known.is_full || known.is_disk_full);
-        !is_full && map.standing_of(*host).is_some_and(|standing| standing.takes_replicas())
-    };
-    replies.keys().copied().max_by_key(|host| (takes_replicas(host), unreadable.contains(host)))
-}
-
-/// The nodes whose replicas make no quorum, although they run. Of replicas that differ, the operator must have chosen one.
-fn unsound(node: &Node, map: &Map, partition: &placement::Partition, chosen: Option<NodeId>) -> Vec<NodeId> {
-    let facts = health::node_facts(node, map);
-    let view = placement::diagnosis::View::new(map, &facts, &BTreeSet::new());
-    if chosen.is_some() && view.disputed.contains(&partition.id) {
-        view.live(partition)
-    } else {
-        view.damaged(partition)
-    }
-}
 
 /// Continues a partition from the replica that was chosen, and waits until it has a leader. Entries that only other
 /// replicas had are lost.
@@ -205,7 +45,13 @@ fn unsound(node: &Node, map: &Map, partition: &placement::Partition, chosen: Opt
 /// # Errors
 /// When the placement driver refuses or does not answer. After `DEADLINE_EXCEEDED` the recovery continues.
 pub async fn recover_partition(node: &Node, survey: &Survey, deadline: Instant) -> Result<(), Error> {
-    let Survey { partition, choice, .. } = survey;
+    let Survey { partition, settling, choice, .. } = survey;
+    for command in settling {
+        tracing::warn!(partition = %partition.id, ?command, "a recovery ends a pending split or merge");
+        node.driver().execute(command, deadline).await?;
+    }
+    points::pass(Point::RecoveryPrepared, partition.id).await;
+
     let command = match *choice {
         RecoverySource::Empty(host) => {
             let map = node.routing.map();
@@ -268,7 +114,7 @@ pub(crate) async fn rebuild_replica(
 ) -> Result<(), Error> {
     let (id, Phase::Recovering(from, term)) = (partition.id, partition.phase) else { return Ok(()) };
     let replicas = &node.replicas;
-    let io = |error: std::io::Error| Error::new(reason_of(&error), format!("{from} of {id}: {error}"));
+    let io = |error: io::Error| Error::new(reason_of(&error), format!("{from} of {id}: {error}"));
     let at = LogPosition { index: partition.epoch.members, term };
     if from == replica.id {
         if !replicas.has_voted(id, replica.id) {
@@ -282,28 +128,79 @@ pub(crate) async fn rebuild_replica(
     if let Some(running) = replicas.remove(id) {
         replicas.shut_down(running.group()).await.inspect_err(|_| replicas.put_back(&running)).map_err(io)?;
     }
+    points::pass(Point::RecoveryStopped, id).await;
+
     if !replicas.has_voted(id, replica.id) {
-        let found = replicas.recovered(id, from).unwrap_or_default();
-        let raft::Storage { engine, snapshots } = &replicas.raft.storage;
-        let machine = PartitionMachine::new(kv::Store::new(config), Arc::clone(&replicas.new_children));
-        let (machine, last) =
-            raft::recover_machine(&**engine, snapshots, id, from, &found, machine).await.map_err(io)?;
-        // The old replica's log is removed below. It may be the only place from which its children can be created
-        // again.
-        let durable = children::open_new(node, map).await
-            && timeout(children::durable_deadline(node), machine.freezable()).await.is_ok();
-        if !durable {
-            return Err(Error::new(
-                Reason::Internal,
-                format!("a partition that was split from {id} is not durable yet"),
-            ));
-        }
+        let store = read_rows(node, map, partition, from, config).await.map_err(io)?;
+        points::pass(Point::RecoveryRead, id).await;
+        let machine = PartitionMachine::new(store, Arc::clone(&replicas.new_children));
         let rows = seed(node, partition, replica, at, machine).await.map_err(io)?;
-        tracing::warn!(partition = %id, %from, ?last, rows, map = map.version(), "the partition continues from this node");
+        tracing::warn!(partition = %id, %from, rows, map = map.version(), "the partition continues from this node");
+        points::pass(Point::RecoverySeeded, id).await;
     }
-    raft::destroy_stored(&replicas.raft.storage, id, from).await.map_err(io)?;
-    replicas.forget_recovered(id, from);
+
+    if !last_copies::is_kept(replicas, (id, from)) {
+        raft::destroy_stored(&replicas.raft.storage, id, from).await.map_err(io)?;
+        replicas.forget_recovered(id, from);
+    }
     Ok(())
+}
+
+/// The rows from which a partition continues. Afterwards the old replica `from` is either kept, or no other replica needs it.
+async fn read_rows(
+    node: &Arc<Node>,
+    map: &Map,
+    partition: &placement::Partition,
+    from: ReplicaId,
+    config: kv::StoreConfig,
+) -> io::Result<kv::Store> {
+    let id = partition.id;
+    let replicas = &node.replicas;
+    let found = replicas.recovered(id, from).unwrap_or_default();
+    let raft::Storage { engine, snapshots } = &replicas.raft.storage;
+    let made = replicas.new_children.detached();
+    let machine = PartitionMachine::new(kv::Store::new(config.clone()), Arc::clone(&made));
+    let (machine, last) = raft::recover_machine(&**engine, snapshots, id, from, &found, machine).await?;
+
+    if last.index == 0 {
+        let of_donors = last_copies::complete(node, map, partition, None, &config).await?;
+        return Ok(of_donors.unwrap_or_else(|| machine.into_store()));
+    }
+
+    // Splits and merges change only the end of a span.
+    let mut span = machine.store().span().clone();
+    for new in made.take() {
+        let end = &new.child.store.span().end;
+        if span.end.as_ref().is_some_and(|known| end.as_ref().is_none_or(|end| end > known)) {
+            span.end.clone_from(end);
+        }
+        // Another child may come from an entry that was never committed. Its members could then begin with different rows.
+        if has_begun(node, &new) {
+            replicas.new_children.add(new);
+        }
+    }
+
+    // The old replica's log may be the only place from which these children can be created again.
+    let is_durable = children::open_new(node, map).await
+        && timeout(children::durable_deadline(node), machine.freezable()).await.is_ok();
+    if !is_durable {
+        return Err(io::Error::other(format!("a partition that was split from {id} is not durable yet")));
+    }
+
+    let old = Donor::new(partition, from, &span, last.index);
+    if old.is_needed(node, map) {
+        tracing::warn!(partition = %id, %from, "the old replica is kept, because it has rows of other partitions");
+        last_copies::keep(replicas, old)?;
+    }
+
+    let whole = last_copies::complete(node, map, partition, Some(machine.into_store()), &config).await?;
+    Ok(whole.expect("it has at least its own rows"))
+}
+
+/// Whether this node has stored something of a child.
+fn has_begun(node: &Node, new: &NewChild) -> bool {
+    let split = &new.child.split;
+    split.members.iter().any(|member| member.node == node.id() && node.replicas.has(split.child, *member))
 }
 
 /// Stores the first state of a recovered partition. Returns the number of its rows.
@@ -313,7 +210,7 @@ async fn seed(
     replica: Replica,
     at: LogPosition,
     mut machine: PartitionMachine,
-) -> std::io::Result<u64> {
+) -> io::Result<u64> {
     machine.reset_bounds(at.index, partition.span.clone(), partition.epoch.bounds);
     let seed = raft::Seed::new(&[replica], replica.id, at)?;
     let seeded = raft::seed(&node.replicas.raft.storage, partition.id, replica.id, &seed, &mut machine).await?;
@@ -325,7 +222,7 @@ async fn seed(
 mod tests {
     use super::*;
     use crate::testing::{Disk, PATIENCE, founder, put};
-    use meridian_base::feature::Level;
+    use meridian_base::{feature::Level, key::PartitionId};
     use meridian_log::{LogEngine as _, Recovered};
 
     impl Disk {

@@ -17,7 +17,8 @@
 //! takes none before its child has one. So a fast load would make a chain of children without files, and stay in the log.
 //!
 //! Invariant: the map contains a child only after a quorum of its members has the rows that it began with. So a replica
-//! that is created later can begin empty, and gets these rows from the others.
+//! that is created later can begin empty, and gets these rows from the others. Only a [recovery](super::recovery) ends a split
+//! earlier.
 
 use crate::{
     Node, Partition,
@@ -29,6 +30,7 @@ use meridian_base::{
     error::{Error, Outcome, Reason},
     feature::Level,
     key::{DRIVER, NodeId, PartitionId, position},
+    points::{self, Point},
 };
 use meridian_env as env;
 use meridian_kv as kv;
@@ -265,6 +267,7 @@ pub fn split_partition(
                     ask_split_point(node, id, SplitBy::Bytes, Some(*bytes), deadline).await?
                 }
             };
+            until_quorum(node, id, deadline).await?;
             asked = Some(at.clone());
             match node.driver().execute(&Command::StartSplit { partition: id, bounds, at }, deadline).await {
                 Ok(placement::Reply::Splitting { child }) => break child,
@@ -278,6 +281,8 @@ pub fn split_partition(
                 Err(error) => return Err(error),
             }
         };
+        points::pass(Point::SplitStarted, id).await;
+
         loop {
             let seen = node.routing.changes();
             let map = node.routing.map();
@@ -295,6 +300,23 @@ pub fn split_partition(
             })?;
         }
     })
+}
+
+/// Waits until a quorum of a partition's members is in contact. Without one, a split or merge could begin but not end.
+///
+/// # Errors
+/// `NO_QUORUM` at the deadline.
+pub(super) async fn until_quorum(node: &Node, id: PartitionId, deadline: Instant) -> Result<(), Error> {
+    loop {
+        let members = node.routing.map().partition(id).map(|known| known.members.clone()).unwrap_or_default();
+        if !node.liveness.quorum_lost(&members) {
+            return Ok(());
+        }
+        if Instant::now() + ASK_AGAIN_AFTER >= deadline {
+            return Err(node.liveness.no_leader(id, &members, Some(Outcome::NotApplied)));
+        }
+        sleep(ASK_AGAIN_AFTER).await;
+    }
 }
 
 /// The partition of the same keyspace that begins at this position.
@@ -412,12 +434,14 @@ pub(crate) async fn propose(node: &Node, map: &Map, id: PartitionId) {
         term: here.group().leadership().term,
         change: kv::Change::Split(Box::new(split)),
     };
+    points::pass(Point::SplitProposing, id).await;
     let deadline = Instant::now() + ENTRY_DEADLINE;
     if let Err(error) = here.group().write(reshape.encode(), deadline).await {
         tracing::info!(partition = %id, ?error, "a split was not decided yet");
         return;
     }
     tracing::info!(partition = %id, child = %pending.child, "the partition is split");
+    points::pass(Point::SplitDecided, id).await;
     // The other replicas learn only with the next entry that this one is committed. The empty entry makes them create
     // the child at once.
     let _told_later = here.group().write(machines::empty_command(), deadline).await;
@@ -437,8 +461,11 @@ pub(crate) async fn report_child(node: &Node, parent: PartitionId, child: Partit
         tracing::info!(partition = %child, ?error, "a child has no quorum yet");
         return;
     }
+
+    points::pass(Point::ChildConfirmed, child).await;
     let command = Command::ReportSplit { partition: parent, child };
-    if let Err(error) = node.driver().execute(&command, Instant::now() + DRIVER_DEADLINE).await {
-        tracing::info!(partition = %child, %error, "a child is not reported yet");
+    match node.driver().execute(&command, Instant::now() + DRIVER_DEADLINE).await {
+        Ok(_) => points::pass(Point::ChildReported, child).await,
+        Err(error) => tracing::info!(partition = %child, %error, "a child is not reported yet"),
     }
 }

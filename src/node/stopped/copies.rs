@@ -1,7 +1,6 @@
 //! Puts together replicas that were copied from the memory of running nodes.
 
 use super::{Stopped, directory::Found, tiling};
-use crate::reshape::children::parent_of;
 use meridian_base::key::{NodeId, PartitionId};
 use meridian_kv as kv;
 use meridian_placement::{Map, Phase, recovery::INDEX_GAP};
@@ -15,7 +14,7 @@ impl Stopped {
         let mut replicas = Vec::new();
         let mut losses = Vec::new();
         for (id, (node, store)) in copies {
-            let Some(partition) = map.partition(id).or_else(|| map.partition(parent_of(&map, id)?)) else { continue };
+            let Some(partition) = map.partition(id).or_else(|| map.parent_of(id)) else { continue };
             let is_member = partition.members.iter().any(|member| member.node == node);
             let is_copying = !is_member && partition.phase != Phase::Creating;
             if is_copying {

@@ -5,7 +5,6 @@
 //! that got the positions also got the versions. Versions alone would be wrong: an entry that was never committed raises them, too.
 
 use super::directory::Found;
-use crate::reshape::children::parent_of;
 use bytes::Bytes;
 use meridian_base::key::{KeyspaceId, PartitionId, SEED_INDEX, Span};
 use meridian_kv as kv;
@@ -49,7 +48,7 @@ fn age(map: &Map, found: &Found) -> Age {
         Some(Ordering::Equal) => Age::Current,
         Some(Ordering::Greater) => Age::Ahead,
         None if found.store.applied() <= SEED_INDEX => Age::Unconfirmed,
-        None if found.known_from > map.version() || parent_of(map, found.id).is_some() => Age::Ahead,
+        None if found.known_from > map.version() || map.parent_of(found.id).is_some() => Age::Ahead,
         None => Age::Outdated,
     }
 }

@@ -4,15 +4,16 @@
 //! removal of its snapshot. Otherwise its snapshot would stay for ever, and the log would copy its entries for ever.
 //!
 //! Ids of replicas rise, and a replica that has left the map never comes back. So a replica is gone if the durable map lacks it
-//! and has a higher id. Two kinds of stored replicas that the map lacks must stay:
+//! and has a higher id. Three kinds of stored replicas that the map lacks must stay:
 //!
 //! * the child of a split that is newer than the map. Its id is above all ids in the map;
-//! * a damaged replica that the recovery of a cluster has left, perhaps the last copy of its rows. Its id is below all of them.
+//! * a damaged replica that the recovery of a cluster has left, perhaps the last copy of its rows. Its id is below all of them;
+//! * a replica that is kept for the rows of another one ([`last_copies`]).
 
-use crate::{parts::Node, replicas::Replicas};
+use crate::{parts::Node, replicas::Replicas, reshape::last_copies};
 use meridian_base::key::{PartitionId, ReplicaId};
 use meridian_env as env;
-use meridian_placement::{Map, Partition, Phase};
+use meridian_placement::{Map, Partition};
 use meridian_raft as raft;
 use std::io;
 
@@ -31,7 +32,8 @@ pub(crate) async fn remove_snapshots(replicas: &Replicas) {
 
 /// Destroys the replicas that do not run and are gone. `map` must be durable.
 pub(crate) async fn destroy_gone(replicas: &Replicas, map: &Map) {
-    for (id, replica) in gone(map, replicas.not_running()) {
+    let gone = gone(map, replicas.not_running());
+    for (id, replica) in gone.into_iter().filter(|key| !last_copies::is_kept(replicas, *key)) {
         tracing::info!(partition = %id, %replica, "the map no longer has a stored replica; it is destroyed");
         if destroy(replicas, id, replica).await.is_ok() {
             replicas.forget_recovered(id, replica);
@@ -42,7 +44,8 @@ pub(crate) async fn destroy_gone(replicas: &Replicas, map: &Map) {
 /// Destroys the damaged replicas that have left their groups. Each was in an earlier map, so it is gone whatever its id is.
 pub(crate) async fn destroy_damaged(node: &Node, map: &Map) {
     for (key @ (id, replica), stopped) in node.damage.stopped.all() {
-        let is_gone = map.version() >= stopped.known_from && !is_needed(map, id, replica) && !is_new_child(map, id);
+        let is_gone =
+            map.version() >= stopped.known_from && !last_copies::is_in_map(map, id, replica) && !is_new_child(map, id);
         if is_gone && destroy(&node.replicas, id, replica).await.is_ok() {
             node.replicas.forget_recovered(id, replica);
             node.damage.stopped.end_if(key, || true);
@@ -50,15 +53,8 @@ pub(crate) async fn destroy_damaged(node: &Node, map: &Map) {
     }
 }
 
-fn is_needed(map: &Map, id: PartitionId, replica: ReplicaId) -> bool {
-    map.partition(id).is_some_and(|partition| {
-        partition.replicas().any(|known| known.id == replica)
-            || matches!(partition.phase, Phase::Recovering(from, _) if from == replica)
-    })
-}
-
 fn is_new_child(map: &Map, id: PartitionId) -> bool {
-    map.partition_table().values().any(|parent| parent.split.as_ref().is_some_and(|split| split.child == id))
+    map.parent_of(id).is_some()
 }
 
 async fn destroy(replicas: &Replicas, id: PartitionId, replica: ReplicaId) -> io::Result<()> {
@@ -68,7 +64,7 @@ async fn destroy(replicas: &Replicas, id: PartitionId, replica: ReplicaId) -> io
 
 /// Those of the `stored` replicas that no later map can give to a node.
 fn gone(map: &Map, mut stored: Vec<(PartitionId, ReplicaId)>) -> Vec<(PartitionId, ReplicaId)> {
-    stored.retain(|(id, replica)| !is_needed(map, *id, *replica));
+    stored.retain(|(id, replica)| !last_copies::is_in_map(map, *id, *replica));
     let ids = || map.partition_table().values().flat_map(Partition::replicas).map(|known| known.id);
     stored.retain(|(id, replica)| {
         ids().any(|known| known < *replica) && ids().any(|known| known > *replica) && !is_new_child(map, *id)

@@ -57,7 +57,7 @@ fn leads_driver(node: &Node) -> bool {
 }
 
 fn receive(node: &Node, report: &Loads) {
-    node.soft_state.lock().loads.update(report, REPORT_EVERY.as_millis() as u64);
+    node.soft_state.lock().note_loads(report, REPORT_EVERY.as_millis() as u64);
 }
 
 fn answer(node: &Node, question: &ExplainQuery) -> ExplainReply {
@@ -92,10 +92,10 @@ pub(crate) async fn run(node: Weak<Node>) {
         let elapsed = now.duration_since(last);
         let loads = measure(&this, elapsed);
         last = now;
-        let Some(leader) = this.routing.leader(DRIVER) else { continue };
         let map = this.routing.map();
-        // No report will replace the load of a partition that is gone.
-        this.soft_state.lock().loads.0.retain(|id, _| map.partition(*id).is_some());
+        this.soft_state.lock().expire_loads(&map);
+
+        let Some(leader) = this.routing.leader(DRIVER) else { continue };
         for chunk in loads.chunks(PARTITIONS_PER_REPORT_MAX) {
             let report = Loads(chunk.iter().copied().collect());
             if leader.node == this.id() {

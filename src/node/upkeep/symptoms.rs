@@ -1,5 +1,5 @@
-//! Looks for a hung disk, full links, a far quorum, frequent elections and waiting snapshots on this node. It puts them
-//! into the node's condition, its metrics and its log.
+//! Looks for a hung disk, full links, a far quorum, frequent elections, waiting snapshots and stuck splits on this node. It
+//! puts them into the node's condition, its metrics and its log.
 //!
 //! The condition gets only values that stay the same while a symptom lasts, because each change is news in a large cluster.
 
@@ -7,6 +7,7 @@ use super::settings;
 use crate::{
     Node,
     peers::{condition::Condition, liveness::PING_EVERY},
+    reshape::{held_logs, stuck::StuckChanges},
 };
 use meridian_base::key::NodeId;
 use meridian_placement::{Standing, diagnosis::Kind};
@@ -62,12 +63,14 @@ pub(super) struct Symptoms {
     far_rounds: u32,
     /// The nodes whose links are in the metrics.
     published: BTreeSet<NodeId>,
+    stuck_changes: StuckChanges,
 }
 
 impl Symptoms {
     /// To be called with every ping.
     pub(super) fn look(&mut self, node: &Node, partners: &BTreeSet<NodeId>) {
         self.look_at_disk(node);
+        held_logs::review(node);
         self.pings += 1;
         if self.pings.is_multiple_of(ROUND_EVERY_PINGS) {
             node.replicas.raft.storage.engine.probe();
@@ -75,6 +78,7 @@ impl Symptoms {
             self.look_at_quorums(node, partners);
             look_at_elections(node);
             look_at_snapshots(node);
+            self.stuck_changes.look(node);
             settings::publish(node);
             settings::follow_leases(node, partners);
             node.conditions.update(Condition::expire_unknown_names);

@@ -194,8 +194,9 @@ fn no_quorum(view: &View<'_>, figures: &Figures) -> Option<Finding> {
     let has_driver = view.map.driver().is_some_and(|driver| !view.has_lost_majority(driver));
     let details = match partitions.iter().find(|partition| view.has_lost_majority(partition)) {
         None => details,
-        Some(Partition { id, .. }) if has_driver => format!(
-            "{details}. If the nodes never come back, `meridian partition recover {id}` says what can be saved; {LOSES_WRITES}"
+        Some(lost) if has_driver => format!(
+            "{details}. If the nodes never come back, `meridian partition recover {}` says what can be saved; {LOSES_WRITES}",
+            view.first_to_recover(lost)
         ),
         Some(_) => format!("{details}. {}", without_driver(view)),
     };

@@ -32,6 +32,7 @@ impl Kind {
             Self::ClientsWait => "clients that wait for memory",
             Self::DroppedPurged => "a recent early deletion of a dropped keyspace",
             Self::EtcdRevisionLarge => "a store whose revision has 15 or more digits",
+            Self::ChangeStuck => "a split or merge that does not end",
             Self::CheckFailed => "a check that cannot be made",
             _ => return None,
         })
@@ -92,6 +93,11 @@ const fn advice(fault: Kind) -> (&'static str, &'static str) {
         Kind::OwnerUnwritten => (
             "Check the disk and the permissions, then restart the node",
             "Its next start may not notice an old copy of log/",
+        ),
+        Kind::ChangeStuck => (
+            "Start the nodes that are down",
+            "Calls for these keys fail meanwhile. If the nodes never come back, `partition recover` says what can be saved; a \
+             recovery can lose writes",
         ),
         Kind::DescriptorsUsedUp => (MORE_FILES, "New clients are refused, but nodes get in"),
         Kind::DescriptorsLow => (MORE_FILES, ""),

@@ -104,6 +104,8 @@ kinds! {
         Outage | Starting => alert("MeridianPartitionsWithoutLeader", "30s");
     /// The placement driver has a quorum, but no leader.
     DriverNoLeader = "driver_no_leader", "../../CONSISTENCY.md#failover", Outage => OUTAGE, Starting => PROBLEM;
+    /// A split or merge has not ended for 15 seconds, or a new partition has no rows. Calls for its keys fail.
+    ChangeStuck = "change_stuck", "operations.md#a-split-or-merge-does-not-end", Outage => OUTAGE;
     /// Partitions lose their quorum if one more node fails.
     Fragile = "fragile", "nodes.md#a-node-fails", Problem | Starting => PROBLEM;
     /// A node lacks log entries, so it cannot take over.

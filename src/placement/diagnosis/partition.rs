@@ -91,7 +91,10 @@ fn quorum(view: &View<'_>, partition: &Partition) -> Option<String> {
     if view.availability(partition) < Availability::Fragile {
         let driver = view.map.driver().is_some_and(|driver| view.availability(driver) >= Availability::Fragile);
         let lost = if driver && partition.id != DRIVER {
-            format!("`meridian partition recover {}` says what can be saved; {LOSES_WRITES}", partition.id)
+            format!(
+                "`meridian partition recover {}` says what can be saved; {LOSES_WRITES}",
+                view.first_to_recover(partition)
+            )
         } else {
             "see \"Lost majority\" in docs/operate/operations.md (`meridian docs operations#lost-majority`)".to_owned()
         };

@@ -285,7 +285,7 @@ fn each_fault_of_a_host_is_named_with_its_cause() {
         on(&mut facts, 2).host = Some([(fault, "the cause".to_owned())].into());
         let worst = found(&state, &facts).findings.remove(0);
         assert_eq!(worst.what, format!("n2 has {}: the cause", fault.host_fault().unwrap()));
-        assert!(worst.level > Level::Outage);
+        assert_eq!(worst.level == Level::Outage, fault == Kind::ChangeStuck);
         assert_eq!((worst.kind, worst.nodes), (fault, vec![NodeId(2)]));
     }
 }

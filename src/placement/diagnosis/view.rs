@@ -9,7 +9,10 @@ use super::{
     kinds::Kind,
     progress::{Progress, UNREADY_LISTED_MAX},
 };
-use crate::{map::Map, partition::Partition};
+use crate::{
+    map::Map,
+    partition::{MergeTask, Partition},
+};
 use meridian_base::key::{NodeId, PartitionId};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -188,6 +191,13 @@ impl<'a> View<'a> {
     pub(super) fn has_lost_majority(&self, partition: &Partition) -> bool {
         nodes_of(partition).filter(|node| self.alive.contains(node) || self.is_loading(*node)).count()
             < quorum(partition)
+    }
+
+    /// The partition to recover first for this one. Only the left partition of a merge can end that merge.
+    pub(super) fn first_to_recover(&self, partition: &Partition) -> PartitionId {
+        let merge = partition.merge.as_ref().filter(|merge| merge.task == MergeTask::Seal);
+        let left = merge.and_then(|merge| self.map.partition(merge.with));
+        left.filter(|left| self.has_lost_majority(left)).unwrap_or(partition).id
     }
 
     /// The live members of a partition.

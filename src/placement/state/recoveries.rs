@@ -50,9 +50,8 @@ impl State {
 
     fn recoverable(&self, id: PartitionId, epoch: Epoch) -> Result<Partition, Refusal> {
         let known = self.map().partition(id).ok_or(Refusal::PartitionUnknown(id))?;
-        let why_not = obstacle(known);
-        if !why_not.is_empty() {
-            return Err(Refusal::RecoverImpossible { partition: id, why: why_not.to_owned() });
+        if let Some(why) = obstacle(known) {
+            return Err(Refusal::RecoverImpossible { partition: id, why });
         }
         if known.epoch != epoch {
             let why = format!("decided at {epoch:?}, now it is {:?}", known.epoch);

@@ -89,7 +89,7 @@ fn a_partition_that_may_have_a_quorum_or_has_no_replica_left_is_not_recovered() 
 }
 
 #[test]
-fn neither_the_driver_nor_a_partition_that_is_being_split_is_recovered() {
+fn neither_the_driver_nor_a_partition_whose_split_is_still_pending_is_recovered() {
     let (mut state, partition) = whole();
     let one = partition.members[0];
     let alone = BTreeMap::from([(one.node, held(one, 1, 1))]);
@@ -219,4 +219,89 @@ fn a_partition_that_begins_empty_stays_closed_until_an_earlier_backup_has_filled
         state.apply(Command::MarkKeyspace(MarkKeyspace { name: name.clone(), marking })).unwrap();
     }
     assert_eq!(closed(&state), []);
+}
+
+/// Ends the pending change of a partition as a recovery does, and checks that the driver then accepts the recovery.
+fn recover_in_change(mut state: State, id: PartitionId, is_absorbed: bool) -> State {
+    let Settled { partition, commands } = Settled::of(state.map(), id, is_absorbed).expect("known");
+    for command in commands {
+        state.apply(command).expect("accepted");
+    }
+    assert_eq!(state.map().partition(id), Some(&partition));
+    assert_eq!(state.map().check(), Ok(()));
+    state.apply(Command::RecoverPartition(asked(&partition, partition.members[0]))).expect("no change is pending");
+    state
+}
+
+/// A cluster whose partition is being split, with the ids of both halves.
+fn splitting() -> (State, [PartitionId; 2]) {
+    let (mut state, partition) = whole();
+    let at = Bytes::from_static(&[0, 0, 0, 0, 0, 0, 0, 9]);
+    let split = Command::StartSplit { partition: partition.id, bounds: partition.epoch.bounds, at };
+    let Ok(Reply::Splitting { child }) = state.apply(split) else { panic!("refused") };
+    (state, [partition.id, child])
+}
+
+#[test]
+fn a_recovery_ends_a_split_or_merge_at_each_step() {
+    let (mut state, pair @ [left, right]) = splitting();
+    for id in pair {
+        recover_in_change(state.clone(), id, false);
+    }
+
+    state.apply(Command::ReportSplit { partition: left, child: right }).expect("pending");
+    let bounds = pair.map(|id| state.map().partition(id).expect("there").epoch.bounds);
+    for step in [Command::StartMerge { pair, bounds }, Command::CancelMerge { pair }] {
+        state.apply(step).expect("accepted");
+        assert!(recover_in_change(state.clone(), left, true).map().partition(right).is_none());
+        recover_in_change(recover_in_change(state.clone(), left, false), right, false);
+
+        let sealed = Settled::of(state.map(), right, false).expect("known").partition;
+        let refusal = why(choose_survivor(&sealed, &BTreeMap::new(), None, &[]));
+        assert!(refusal.contains(&format!("`meridian partition recover {left}` first")), "{refusal}");
+    }
+}
+
+#[test]
+fn empty_replicas_of_a_child_make_no_quorum_and_the_rows_of_an_ancestor_are_preferred() {
+    let (state, [_, id]) = splitting();
+    let child = Settled::of(state.map(), id, false).expect("known").partition;
+    let [one, two, three] = child.members[..] else { panic!("{child:?}") };
+    let of_ancestor = |replica, index| {
+        let reply = held(replica, 0, 0);
+        SurveyReply { held: reply.held.map(|empty| empty.with_rows_of_ancestor(index)), ..reply }
+    };
+    let chosen = |replies: &BTreeMap<_, _>| {
+        choose_survivor(&child, replies, None, &stranded(&child, true, replies)).map(|chosen| chosen.survivor)
+    };
+
+    let mut replies = BTreeMap::from([(one.node, held(one, 0, 0)), (two.node, held(two, 0, 0))]);
+    assert!(is_all_lost(&child, &replies, &[]));
+    replies.insert(two.node, of_ancestor(two, 5));
+    assert!(!is_all_lost(&child, &replies, &[]));
+    assert_eq!(chosen(&replies), Ok(two));
+    replies.insert(three.node, of_ancestor(three, 6));
+    assert_eq!(chosen(&replies), Ok(three));
+
+    for has_rows in [held(one, 0, 1), SurveyReply::default()] {
+        replies.insert(one.node, has_rows);
+        assert!(chosen(&replies).is_err(), "the empty ones can elect it");
+    }
+}
+
+#[test]
+fn a_leader_that_lacks_a_change_of_the_map_is_recovered() {
+    let (_, mut partition) = whole();
+    let leader = partition.members[0];
+    let leads = |applied| {
+        let reply = held(leader, 1, 9);
+        let held = reply.held.map(|held| SurveyedReplica { confirmed: true, applied, ..held });
+        BTreeMap::from([(leader.node, SurveyReply { held, ..reply })])
+    };
+    assert_eq!(stranded(&partition, true, &leads(9)), []);
+
+    partition.epoch.bounds += 1;
+    assert_eq!(stranded(&partition, true, &leads(9)).len(), 3);
+    assert_eq!(stranded(&partition, true, &leads(8)), [], "it may be about to apply the change");
+    assert_eq!(stranded(&partition, false, &leads(9)), [], "it may be about to propose the change");
 }

@@ -8,7 +8,11 @@ use crate::replica::{
     running::RunningReplica,
     snapshot_rule::{Debt, Readiness, ReplicaFacts, Room},
 };
-use meridian_base::{hard_invariant, key::ReplicaId};
+use meridian_base::{
+    hard_invariant,
+    key::ReplicaId,
+    points::{self, Point},
+};
 use meridian_env as env;
 use std::{
     collections::BTreeMap,
@@ -115,7 +119,9 @@ impl RunningReplica {
         );
         self.server.network.purge_wanted.fetch_max(upto, Ordering::AcqRel);
         let raft = self.raft.clone();
+        let group = self.snapshots.group;
         async move {
+            points::pass(Point::LogPurging, group).await;
             // Fails if the replica has stopped; then there is nothing to purge.
             let _ = raft.trigger().purge_log(upto).await;
         }
@@ -147,17 +153,20 @@ impl Compacted for RunningReplica {
         if self.is_stopping() {
             return None;
         }
+        let holds_log = self.cell.holds_log();
         let readiness = if self.is_snapshotting() {
             Readiness::Taking
-        } else if self.snapshots.has_failed_lately() || !self.cell.may_freeze() {
+        } else if self.snapshots.has_failed_lately() || !self.cell.may_freeze() || holds_log {
             Readiness::Blocked
         } else {
             Readiness::Ready
         };
         let debt = self.debt();
         let is_wanted_for_transfer = self.snapshots.decide_on_fresh(|is_repeated| {
-            // The parent of a new child is blocked only for a moment, and has most to gain.
-            !self.snapshots.has_failed_lately() && debt.is_stale_for_transfer(&self.hub.config, is_repeated)
+            // The parent of a new child is blocked only for a moment, and has most to gain. But a held log may wait for this very
+            // receiver.
+            let may_come = !self.snapshots.has_failed_lately() && !holds_log;
+            may_come && debt.is_stale_for_transfer(&self.hub.config, is_repeated)
         });
         Some(ReplicaFacts {
             debt,

@@ -65,6 +65,12 @@ pub trait Machine: Send + Sync + Sized + 'static {
         true
     }
 
+    /// Whether other replicas must get the entries of the log, and no snapshot in their place. Then no snapshot begins. A snapshot
+    /// of the leader is still installed.
+    fn holds_log(&self) -> bool {
+        false
+    }
+
     /// Ends when nothing that was applied before this call makes [`Self::may_freeze`] false any more.
     fn freezable(&self) -> BoxFuture<'static, ()> {
         Box::pin(std::future::ready(()))
@@ -154,6 +160,7 @@ pub(crate) struct Summary {
     snapshot_bytes: u64,
     is_watched: bool,
     may_freeze: bool,
+    holds_log: bool,
 }
 
 impl<M: Machine> State<M> {
@@ -164,6 +171,7 @@ impl<M: Machine> State<M> {
             snapshot_bytes: self.machine.snapshot_bytes(),
             is_watched: self.machine.is_watched(),
             may_freeze: self.machine.may_freeze(),
+            holds_log: self.machine.holds_log(),
         }
     }
 
@@ -230,6 +238,8 @@ pub(crate) trait AnyMachine: Send + Sync + 'static {
     fn apply(&self, items: Vec<EntryToApply>);
     /// See [`Machine::may_freeze`].
     fn may_freeze(&self) -> bool;
+    /// See [`Machine::holds_log`].
+    fn holds_log(&self) -> bool;
     /// See [`Machine::freezable`].
     fn freezable(&self) -> BoxFuture<'static, ()>;
     /// Begins a snapshot and returns the machine's generation. `None` if the machine allows no snapshot now.
@@ -353,13 +363,17 @@ impl<M: Machine> AnyMachine for MachineCell<M> {
         self.summary().may_freeze
     }
 
+    fn holds_log(&self) -> bool {
+        self.summary().holds_log
+    }
+
     fn freezable(&self) -> BoxFuture<'static, ()> {
         self.state.read().machine.freezable()
     }
 
     fn freeze(&self) -> Option<u64> {
         let mut state = self.state.write();
-        if !state.machine.may_freeze() {
+        if !state.machine.may_freeze() || state.machine.holds_log() {
             return None;
         }
         state.machine.freeze();

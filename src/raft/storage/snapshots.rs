@@ -23,6 +23,7 @@ use bytes::{Bytes, BytesMut};
 use meridian_base::{
     hard_invariant,
     key::{PartitionId, ReplicaId},
+    points::{self, Point},
 };
 use meridian_env::{self as env, storage::StorageFault};
 use meridian_log::{
@@ -116,7 +117,7 @@ pub(crate) struct SnapshotFaults {
 
 /// Stores the snapshots of one replica, and counts how much the log has grown since the last one.
 pub(crate) struct ReplicaSnapshots {
-    group: PartitionId,
+    pub(crate) group: PartitionId,
     pub(super) replica: ReplicaId,
     store: Arc<dyn SnapshotStore>,
     /// Held while the stored snapshot is replaced.
@@ -444,6 +445,7 @@ impl ReplicaSnapshots {
         self.stored_bytes.store(handle.len, Ordering::Release);
         self.stored_index.store(index, Ordering::Release);
         self.drop_claims();
+        points::pass(Point::SnapshotStored, self.group).await;
         Ok(handle)
     }
 
@@ -590,6 +592,7 @@ impl IncomingSnapshot {
         let writer = writer.ok_or_else(|| io::Error::other("receiving has failed before"))?;
         // With millions of rows this takes seconds, for which it must not block a thread of the async runtime.
         let restored = self.snapshots.io(move || decoder.finish().map_err(damaged)).await?;
+        points::pass(Point::SnapshotReceived, self.snapshots.group).await;
         Ok(Content::Received(Received { writer, restored, decoding }))
     }
 }

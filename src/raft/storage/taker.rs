@@ -9,6 +9,7 @@ use crate::{
     },
     types::{SnapshotMeta, Types},
 };
+use meridian_base::points::{self, Point};
 use meridian_log::snapshots::SnapshotWriter;
 use openraft::RaftSnapshotBuilder;
 use std::{
@@ -127,6 +128,7 @@ impl SnapshotTaker {
         } else {
             self.frozen.write_in_turns(writer).await?
         };
+        points::pass(Point::SnapshotWritten, snapshots.group).await;
         let _turn = snapshots.replacing.lock().await;
         let Some(writer) = written.filter(|_| !snapshots.is_closed() && cell.generation() == *generation) else {
             return Ok(snapshots.latest().await?.unwrap_or_else(nothing));

@@ -98,8 +98,9 @@ fn way_back(node: &Node, sender: &Sender, survey: &Survey) -> (Vec<String>, Opti
 /// Waits until members that have died a moment ago count as lost. Until then, the partition seems to have a quorum.
 async fn until_losses_are_known(node: &Node, id: PartitionId) {
     let (map, liveness) = (node.routing().map(), node.liveness());
-    let members: Vec<NodeId> =
-        map.partition(id).into_iter().flat_map(Partition::replicas).map(|one| one.node).collect();
+    // The child of a pending split is on the nodes of its parent.
+    let known = map.partition(id).or_else(|| map.parent_of(id));
+    let members: Vec<NodeId> = known.into_iter().flat_map(Partition::replicas).map(|one| one.node).collect();
     liveness.until_current(&members).await;
     let silent = members.iter().filter(|member| !liveness.is_alive(**member));
     if let Some(shortest) = silent.map(|member| liveness.silence(*member)).min() {
@@ -166,7 +167,7 @@ fn losses(survey: &Survey) -> Vec<String> {
     let partition = &survey.partition;
     let RecoverySource::Survivor(choice) = survey.choice else {
         return vec![
-            format!("ALL rows of {} are lost, because each replica is damaged or out of contact", partition.id),
+            format!("ALL rows of {} are lost, because each replica is damaged, empty or out of contact", partition.id),
             "all replicas are given up for good, even if their nodes come back with sound files".to_owned(),
         ];
     };
@@ -189,6 +190,12 @@ fn losses(survey: &Survey) -> Vec<String> {
     if was_being_filled(partition, &choice) {
         losses.push(format!("the replica on {node} was still being filled, and may lack any row"));
     }
+    if held.has_rows_of_ancestor() {
+        losses.push(format!(
+            "{node} has missed the split that made {}: the rows are as they were before it",
+            partition.id
+        ));
+    }
     let unsure = held.last_index.saturating_sub(held.applied);
     if unsure > 0 {
         losses.push(format!(
@@ -196,10 +203,10 @@ fn losses(survey: &Survey) -> Vec<String> {
              with an error"
         ));
     }
-    if held.bounds < partition.epoch.bounds {
-        losses
-            .push(format!("{node} may have missed the last split or merge: rows that the partition got then are lost"));
+    if held.bounds < partition.epoch.bounds && survey.settling.is_empty() && !held.has_rows_of_ancestor() {
+        losses.push(format!("{node} has missed the last split or merge: rows that a merge has added are lost, unless {node} had them before"));
     }
+    losses.extend(survey.settling.last().and_then(settled));
     let longer = |other: &v1::SurveyedReplica| (other.last_term, other.last_index) > (held.last_term, held.last_index);
     if let Some(other) = replicas(survey).iter().find(|other| longer(other)) {
         losses.push(format!(
@@ -208,4 +215,20 @@ fn losses(survey: &Survey) -> Vec<String> {
         ));
     }
     losses
+}
+
+/// Describes how the recovery ends a pending split or merge.
+fn settled(command: &Command) -> Option<String> {
+    match command {
+        Command::ReportSplit { partition, child } => Some(format!(
+            "the pending split of {partition} is completed; {partition} and the new {child} each need a quorum or a recovery"
+        )),
+        Command::ReportMerge { pair: [left, right], .. } => {
+            Some(format!("the pending merge of {right} into {left} is completed"))
+        }
+        Command::ReportMergeCancelled { pair: [left, right], .. } => {
+            Some(format!("the pending merge of {right} into {left} is cancelled"))
+        }
+        _ => None,
+    }
 }

@@ -171,7 +171,7 @@ impl Call<'_> {
     fn explain(&self, none: NoChanges) -> Error {
         let id = self.partition.id;
         match none {
-            NoChanges::NotOwned(refusal) => Error::from(refusal).hint(self.node.hint(id)),
+            NoChanges::NotOwned(refusal) => self.node.not_owned(id, refusal.into()),
             // It was released just now.
             NoChanges::NotHeld => Error::new(Reason::LeaderUnknown, format!("partition {id} remembers no changes yet")),
             NoChanges::Forgotten { horizon } => Error::of_kind(

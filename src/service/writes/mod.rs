@@ -154,7 +154,7 @@ impl Call<'_> {
     pub(super) fn refused(&self, refusal: kv::Refusal) -> Error {
         let error = Error::from(refusal);
         match error.kind() {
-            ErrorKind::WrongPartition => error.hint(self.node.hint(self.partition.id)),
+            ErrorKind::WrongPartition => self.node.not_owned(self.partition.id, error),
             ErrorKind::RowLocked => self.locked(error),
             _ => error,
         }

@@ -8,6 +8,7 @@ pub(crate) mod lasting;
 pub(crate) mod nemesis;
 pub(crate) mod operator;
 pub(crate) mod parts;
+pub(crate) mod points;
 pub(crate) mod replica_counts;
 pub(crate) mod slow;
 pub(crate) mod timings;
@@ -117,6 +118,9 @@ pub(crate) enum Fault {
     Replicas { work: usize, replicas: u32 },
     /// A node takes snapshots of all its replicas.
     Snapshot { target: Target },
+    /// Waits until a node passes a point, after `skips` other passes. The effect lasts until the end of the fault. It is on that
+    /// node, or on the one that comes `offset` places later.
+    AtPoint { point: points::Named, skips: u32, effect: points::Effect, offset: u64 },
     /// A new node joins.
     Join,
     /// A keyspace is created, and dropped at the end of the fault.
@@ -162,6 +166,7 @@ impl Fault {
             Self::MergePartitions { .. } => "merge",
             Self::Replicas { .. } => "replicas",
             Self::Snapshot { .. } => "snapshot",
+            Self::AtPoint { .. } => "at-point",
             Self::Join => "join",
             Self::Keyspace { .. } => "keyspace",
         }

@@ -5,10 +5,11 @@
 //! * at most [`DAMAGED_MAX`] disks are lost, so that every group can continue;
 //! * the histories of all workloads have an entry for each fault, which says whether it had an effect.
 
+mod at_points;
 mod requests;
 
 use crate::{
-    faults::{Fault, Target, Way, absences, operator::Operator, replica_counts},
+    faults::{Fault, Target, Way, absences, operator::Operator, points::Hit, replica_counts},
     plan::{Plan, Planned, Work},
     scenarios::clocks,
     world::World,
@@ -35,7 +36,7 @@ use std::{
     },
     time::Duration,
 };
-use tokio::time::{Instant, sleep_until};
+use tokio::{sync::mpsc, time::Instant};
 
 /// Most disks that may be lost. Every group has at least three members, and can lose one.
 const DAMAGED_MAX: usize = 1;
@@ -69,6 +70,8 @@ struct Active {
     /// Nodes that are down for long, and the replicas that they had.
     absent: Vec<(u64, BTreeSet<ReplicaId>)>,
     links: bool,
+    /// A task that is held at a point.
+    _held: Option<Hit>,
     /// The affected nodes, for the histories.
     nodes: Vec<u64>,
 }
@@ -114,11 +117,17 @@ impl Nemesis {
         }
         steps.sort_unstable();
         let end_ms = self.0.plan.chaos_ms;
+        let (sender, mut hits) = mpsc::unbounded_channel();
         for (at_ms, ends, n) in steps.into_iter().filter(|(at_ms, ..)| *at_ms < end_ms) {
-            sleep_until(began + Duration::from_millis(at_ms)).await;
-            if ends { self.end(n).await } else { self.begin(n).await }
+            self.strike_until(began + Duration::from_millis(at_ms), &mut hits).await;
+            match self.0.plan.faults[n].fault {
+                _ if ends => self.end(n).await,
+                Fault::AtPoint { point, skips, .. } => self.0.world.points().arm(n, point.0, skips, &sender),
+                _ => self.begin(n).await,
+            }
         }
-        sleep_until(began + Duration::from_millis(end_ms)).await;
+        self.strike_until(began + Duration::from_millis(end_ms), &mut hits).await;
+        (0..self.0.plan.faults.len()).for_each(|n| self.0.world.points().disarm(n));
     }
 
     /// Ends all faults, and starts all nodes that are down and not lost.
@@ -174,6 +183,7 @@ impl Nemesis {
     }
 
     async fn end(&self, n: usize) {
+        self.0.world.points().disarm(n);
         let Some(active) = self.0.active.lock().unwrap().remove(&n) else { return };
         self.undo(&self.0.plan.faults[n], &active).await;
         self.say(n, "healed", &active.nodes);
@@ -266,6 +276,7 @@ impl Nemesis {
             Fault::MergePartitions { work, partition } => hit(self.merge(*work, *partition)?),
             Fault::Replicas { work, replicas } => hit(replica_counts::change(world, &self.0.plan, *work, *replicas)?),
             Fault::Snapshot { target } => hit(self.snapshot(target)?),
+            Fault::AtPoint { .. } => unreachable!("it begins at its point"),
             Fault::Join => self.join()?,
             Fault::Keyspace { name, hashed, partitions } => hit(self.create_keyspace(name, *hashed, *partitions)?),
             Fault::SlowDisk { .. }

@@ -177,6 +177,7 @@ fn survey(world: &World, partition: Partition, survivor: Replica) -> Option<Surv
     };
     Some(Survey {
         partition,
+        settling: Vec::new(),
         replies: BTreeMap::new(),
         choice: RecoverySource::Survivor(Survivor { survivor, held, term: status.term }),
     })

@@ -4,14 +4,12 @@ use crate::{
     client::{DEADLINE, Level, Writer, ask, get},
     world::{Settings, World, eventually, simulate},
 };
-use meridian_log::memory::Lose;
 use meridian_node::{SplitAt, split_partition};
 use meridian_placement::{
     diagnosis::Kind,
     pressure::{Pressure, Resource},
 };
 use meridian_proto::{op::Op, v1};
-use meridian_raft::RaftConfig;
 use std::time::Duration;
 use tokio::{
     task::JoinSet,
@@ -21,7 +19,6 @@ use tokio::{
 crate::scenarios! {
     transactions_are_divided_for_a_full_link_but_not_for_cpu,
     the_map_has_a_new_partition_as_soon_as_a_quorum_has_opened_it,
-    a_split_ends_although_one_node_fails_and_another_passes_it_by_a_snapshot,
     a_busy_partition_is_split_in_the_middle_of_its_work,
     the_doctor_names_a_single_key_that_overloads_a_node,
 }
@@ -49,48 +46,6 @@ fn the_map_has_a_new_partition_as_soon_as_a_quorum_has_opened_it() {
             world.until_stable().await;
         });
     }
-}
-
-fn a_split_ends_although_one_node_fails_and_another_passes_it_by_a_snapshot() {
-    let raft = RaftConfig { log_keep_bytes: 512, log_bytes_max: 4_096, ..RaftConfig::default() };
-    simulate(1, Settings { raft, ..Settings::default() }, async |world| {
-        world.form(3).await;
-        let id = world.partition_of("default");
-        let leader = world.leader_of(id).expect("led");
-        let absent = 1 + leader % 3;
-        let failing = 1 + absent % 3;
-
-        world.crash(absent, Lose::All).await;
-        let mut writer = Writer::open(&world, "writer").await;
-        for key in ["a", "z"].repeat(4) {
-            writer.put("default", key, &"v".repeat(4_000)).await;
-        }
-
-        // The node fails after it has stored the split, and before it has opened the child.
-        let node = world.node(leader);
-        let parent = node.partition(id).expect("here");
-        let epoch = parent.epoch();
-        let fail = async {
-            while parent.epoch() == epoch {
-                sleep(Duration::from_millis(1)).await;
-            }
-            world.crash(failing, Lose::All).await;
-        };
-        let split = split_partition(&node, id, SplitAt::Position("m".into()), Instant::now() + DEADLINE);
-        let (split, failed) = tokio::join!(split, tokio::time::timeout(DEADLINE, fail));
-        assert!(split.is_err() && failed.is_ok(), "{split:?}");
-
-        let group = parent.group().clone();
-        world.on(leader, async move { group.snapshot_now(Instant::now() + DEADLINE).await }).await.expect("taken");
-        sleep(Duration::from_secs(30)).await;
-        assert!(parent.group().status().log_bytes < 8_000, "the absent node needs the snapshot");
-
-        world.restart(absent);
-        sleep(Duration::from_secs(10)).await;
-        for key in ["a", "z"] {
-            assert!(get(&world, absent, "default", key, &Level::Linearizable, DEADLINE).await.expect("read").found);
-        }
-    });
 }
 
 /// Reads random rows, one after another, until the task is aborted.

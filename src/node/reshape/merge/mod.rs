@@ -22,10 +22,11 @@
 //!   grows after the start, the right leader refuses its state, unless an operator has asked it for the merge;
 //! * after a merge was cancelled, the leader of the sealed partition unseals it, and it serves clients again.
 
-mod step;
+pub(super) mod step;
 
 pub(crate) use step::Step;
 
+use super::split::until_quorum;
 use crate::{
     Node, Partition,
     machines::{self, DriverMachine},
@@ -37,6 +38,7 @@ use meridian_base::{
     feature::Level,
     key::{KeyspaceId, NodeId, PartitionId, version_at},
     plant::{Bug, planted},
+    points::{self, Point},
 };
 use meridian_env as env;
 use meridian_kv as kv;
@@ -142,6 +144,7 @@ async fn seal_and_export(node: &Node, id: PartitionId, since: u64) -> Option<(u6
         let map = node.routing.map();
         let (partition, seal) = step::sealing(&map, id, since)?;
         propose(node, partition, seal).await?;
+        points::pass(Point::MergeSealed, id).await;
     }
     let level = node.feature_level().get();
     // Below this level, the node of an operator may be too old to say who asks.
@@ -234,7 +237,11 @@ pub(crate) async fn take_step(node: &Node, map: &Map, id: PartitionId, step: Ste
         Step::Absorb => absorb(node, map, partition).await,
         Step::Propose(change) => propose(node, partition, change).await,
         // The next map shows whether the report has arrived.
-        Step::Report(command) => return report(node, &command).await,
+        Step::Report(command) => {
+            points::pass(Point::MergeReporting, id).await;
+            report(node, &command).await;
+            return points::pass(Point::MergeReported, id).await;
+        }
     };
     if decided.is_some() {
         node.reconcile.notify_one();
@@ -272,8 +279,10 @@ async fn absorb(node: &Node, map: &Map, partition: &placement::Partition) -> Opt
             return None;
         }
     }
+    points::pass(Point::MergeStateReceived, id).await;
     propose(node, partition, kv::Change::Absorb { state }).await?;
     tracing::info!(partition = %id, right = %right.id, bytes, "merged");
+    points::pass(Point::MergeAbsorbed, id).await;
     // The other replicas learn only with the next entry that this one is committed. The empty entry makes them serve
     // the new rows at once.
     let here = node.partition(id)?;
@@ -353,6 +362,9 @@ async fn merge_for(
         }
         let (pair, bounds) = neighbours(node, id, with)?;
         check_size(node, pair[1], origin, deadline).await?;
+        for side in pair {
+            until_quorum(node, side, deadline).await?;
+        }
         asked = node.routing.map().partition(pair[1]).map(|right| (pair, right.keyspace));
         match node.driver().execute(&Command::StartMerge { pair, bounds }, deadline).await {
             Ok(placement::Reply::Merging { map_version: since }) => break (pair, since),
@@ -366,6 +378,8 @@ async fn merge_for(
             Err(error) => return Err(error),
         }
     };
+    points::pass(Point::MergeStarted, id).await;
+
     let ([left, right], keyspace) = (pair, asked.map_or_else(KeyspaceId::default, |(_, keyspace)| keyspace));
     loop {
         let seen = node.routing.changes();
