@@ -9,3 +9,6 @@ pub(crate) mod recovery;
 pub(crate) mod split;
 pub(crate) mod stuck;
 pub(crate) mod survey;
+
+#[cfg(test)]
+mod tests;
