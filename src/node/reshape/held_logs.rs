@@ -13,7 +13,9 @@ use meridian_placement::Map;
 
 /// Releases the logs that are no longer needed, and stops the writes to those that have grown too long.
 pub(crate) fn review(node: &Node) {
-    let mut held = node.replicas.new_children.held_logs.lock();
+    // A machine adds to the list while it holds its own lock. So no machine may be read under the lock of the list.
+    let list = &node.replicas.new_children.held_logs;
+    let mut held = std::mem::take(&mut *list.lock());
     if held.is_empty() {
         return;
     }
@@ -29,6 +31,7 @@ pub(crate) fn review(node: &Node) {
         let parent = map.parent_of(*log.child).and_then(|parent| node.partition(parent.id));
         parent.inspect(|parent| parent.refuse_writes_for(&log.child));
     }
+    list.lock().append(&mut held);
 }
 
 /// Whether the child of a split may lack a quorum. `asked_in` is the version of the map that has asked for the split, and `applied`

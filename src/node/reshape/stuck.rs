@@ -75,7 +75,8 @@ fn why_waiting(node: &Node, partition: &Partition) -> Option<String> {
         return with_command(format!("{id} has no rows here, and no leader sends them"), id);
     }
 
-    // A recovery has ended the change in the map, and has then failed.
-    let is_stranded = here.group().is_leader() && here.epoch() < partition.epoch.bounds;
+    // A recovery has ended the change in the map, and has then failed. A leader that still replays its log is only slow.
+    let has_applied_all = || here.group().applied().index == here.group().last_log().index;
+    let is_stranded = here.group().is_leader() && has_applied_all() && here.epoch() < partition.epoch.bounds;
     is_stranded.then(|| format!("the log of {id} lacks its last split or merge")).and_then(|why| with_command(why, id))
 }
