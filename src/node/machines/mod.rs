@@ -344,9 +344,8 @@ impl Machine for PartitionMachine {
     }
 
     fn holds_log(&self) -> bool {
-        self.unconfirmed_child.strong_count() > 0
-            && !planted(Bug::ParentLogPurgedEarly)
-            && !planted(Bug::SkippedChildStaysClosed)
+        let releasing = [Bug::ChildForgotten, Bug::ParentLogPurgedEarly, Bug::SkippedChildStaysClosed];
+        self.unconfirmed_child.strong_count() > 0 && !releasing.into_iter().any(planted)
     }
 
     fn freezable(&self) -> BoxFuture<'static, ()> {
