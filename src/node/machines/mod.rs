@@ -50,7 +50,7 @@ pub(crate) struct HeldLog {
     pub(crate) bytes_at_split: u64,
 }
 
-/// The children that splits have created on this node and that are not open yet ([`super::reshape::children`] opens them).
+/// The children that splits have created on this node and that are not open yet (`reshape::children` opens them).
 #[derive(Debug, Default)]
 pub struct NewChildren {
     waiting: Mutex<Vec<NewChild>>,
