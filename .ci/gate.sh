@@ -4,7 +4,7 @@
 # The gate is the same for each change, so its time does not depend on the change. A new slow test runs only in `.ci/run all`.
 
 # The CPU time of the gate in a new clone, in units of the step `dependencies`. That unit cancels the speed of the machine.
-recorded_size=10.0
+recorded_size=17.9
 # A build from an earlier run would hide a part of the size.
 is_new_clone=false
 [ -e target/debug ] || is_new_clone=true
