@@ -22,7 +22,10 @@ pub(super) const ROUTED_BYTES_MAX: u64 = 14 << 20;
 #[cold]
 pub(crate) fn rows_lost(id: PartitionId) -> Error {
     let message = format!("partition {id} has lost all rows, and refuses calls until they are restored");
-    Error::new(Reason::NoQuorum, message).retry_after(500).with("next", "`meridian cluster doctor` prints the command")
+    Error::new(Reason::NoQuorum, message)
+        .retry_after(500)
+        .with("still_possible", "calls for other partitions")
+        .with("next", "`meridian cluster doctor` prints the command")
 }
 
 /// The rules that requests for one keyspace are checked against.

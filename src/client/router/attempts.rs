@@ -370,7 +370,7 @@ impl Attempts {
                 "the deadline passed just after a split or merge had moved the key",
             ),
             (None, _) => Error::new(Reason::LeaderUnknown, "no node is known that holds this part of the keyspace"),
-            (_, Some(error)) if all_lost => error.clone().with("still_possible", "EVENTUAL reads"),
+            (_, Some(error)) if all_lost => with_still_possible(error.clone()),
             (Some(last), _) if all_lost && last.reason != Reason::NotInitialized => {
                 let is_telling = matches!(last.reason, Reason::DeadlineExceeded | Reason::ClusterMismatch);
                 let reason = if is_telling { last.reason } else { Reason::Unreachable };
@@ -432,6 +432,13 @@ pub(super) fn end_of_turn(request: Timing, now: Instant, rounds: u32, no_quorum:
         Serve::Leader | Serve::LeaderFirst | Serve::LeaderOrNearer => left / 4,
     };
     Some((now + share.max(ATTEMPT_MIN)).min(request.deadline))
+}
+
+/// Names what works without a quorum, unless the node knows better.
+fn with_still_possible(error: Error) -> Error {
+    const FACT: &str = "still_possible";
+    let is_named = error.metadata.iter().any(|(name, _)| name == FACT);
+    if is_named { error } else { error.with(FACT, "EVENTUAL reads") }
 }
 
 /// Whether a replica has refused a request because it waits for a leader, or names one that did not serve it.
