@@ -57,6 +57,8 @@ points! {
     MergeReporting = "merge/reporting";
     /// The placement driver has answered that report.
     MergeReported = "merge/reported";
+    /// A node has noted whether it keeps the right replica, and has not saved the map without it.
+    MergeFollowing = "merge/following";
 
     /// A replica has written its own snapshot, which has not replaced the stored one yet.
     SnapshotWritten = "snapshot/written";

@@ -8,9 +8,11 @@
 //! * a replica is created only after the map that contains it is durable here. The exception are children of splits,
 //!   which the log of the parent creates ([`children`]);
 //! * a replica is destroyed only when a map that is new enough to contain its partition does not give it to this node
-//!   any more. Destroying it leaves a tombstone, so that its id is never used again. [`leftovers`] destroys those that do not run.
+//!   any more, and no other replica [needs it](still_needed). Destroying it leaves a tombstone, so that its id is never used again.
+//!   [`leftovers`] destroys those that do not run.
 
 pub(super) mod start;
+mod still_needed;
 
 use super::{
     Node, driver_leader,
@@ -141,15 +143,12 @@ pub(super) async fn run(node: Weak<Node>, mut map: Arc<Map>, stored: VecDeque<st
         let keeps_replicas = settled && keeps_replicas(&this, &map).await;
         let newest = this.routing.map();
         if newest.version() > map.version() {
-            let since = *behind_since.get_or_insert_with(Instant::now);
-            if can_follow(&this, &newest) || since.elapsed() > children::durable_deadline(&this) {
-                if let Err(error) = last_copies::keep_merged(&this, &map, &newest) {
-                    tracing::error!(%error, "a replica that a merge removes could not be kept");
+            match prepare_for(&this, &map, &newest, &mut behind_since).await {
+                Ok(()) => map = newest,
+                Err(pause) => {
+                    drop(this);
+                    sleep(pause).await;
                 }
-                (map, behind_since) = (newest, None);
-            } else {
-                drop(this);
-                sleep(STILL_NEEDED_EVERY).await;
             }
         } else if settled {
             let changed = this.follow_map.notified();
@@ -166,6 +165,28 @@ pub(super) async fn run(node: Weak<Node>, mut map: Arc<Map>, stored: VecDeque<st
             sleep(RETRY_EVERY).await;
         }
     }
+}
+
+/// Secures the rows that this node would lose by following the map `new` in place of `old`. The error is the pause before the next try.
+async fn prepare_for(
+    node: &Arc<Node>,
+    old: &Map,
+    new: &Map,
+    behind_since: &mut Option<Instant>,
+) -> Result<(), Duration> {
+    if !still_needed::can_follow(node, old, new) {
+        if behind_since.get_or_insert_with(Instant::now).elapsed() > children::durable_deadline(node) {
+            still_needed::leave_unwritten_children(node, new);
+            *behind_since = None;
+        }
+        return Err(STILL_NEEDED_EVERY);
+    }
+    *behind_since = None;
+
+    last_copies::keep_merged(node, old, new).await.map_err(|error| {
+        tracing::error!(%error, "a replica that a merge removes could not be kept; the map is followed when it is");
+        RETRY_EVERY
+    })
 }
 
 /// Saves the map and makes the replicas on this node match it. False if something must be tried again.
@@ -213,21 +234,6 @@ fn wanted_replicas(node: &Node, map: &Map) -> Vec<(placement::Partition, Replica
         is_wanted.then_some((child, replica))
     });
     given().map(|(partition, replica)| (partition.clone(), replica)).chain(children).collect()
-}
-
-/// Whether this node can do without the replicas that a new map removes. It still needs a parent whose children are not
-/// durable, and a replica from which a recovered one is to be built.
-fn can_follow(node: &Node, map: &Map) -> bool {
-    node.partitions().iter().all(|here| {
-        let (group, partition) = (here.group(), map.partition(here.id));
-        let stays = partition.and_then(|partition| partition.replica_on(node.id())) == Some(group.replica());
-        let is_source = partition.is_some_and(
-            |partition| matches!(partition.phase, Phase::Recovering(from, _) if from == group.replica().id),
-        );
-        stays
-            || map.version() < here.known_from
-            || if is_source { group.is_durable() } else { group.read(|machine, _| machine.may_freeze()) }
-    })
 }
 
 /// Runs a replica unless it is stopped for damage, and keeps the list of stopped replicas. False if that must be tried again soon.

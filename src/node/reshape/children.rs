@@ -7,8 +7,7 @@
 //!
 //! Invariants:
 //! * a parent takes and installs no snapshot, purges no log and is not destroyed before every child that it created
-//!   here is durable. Only if this takes longer than [`durable_deadline`] is a parent that the map removes destroyed
-//!   all the same;
+//!   here is durable, or has left its group;
 //! * a parent takes no snapshot before a quorum has its child ([`super::held_logs`]);
 //! * in the node's log, the records of a child come after the entry that created it, and after the record that this
 //!   entry is committed. So a node that finds a child in its log can create it again without asking other nodes;
@@ -31,8 +30,7 @@ use meridian_raft::{self as raft, Group, Machine as _, Role};
 use std::{io, sync::Arc, time::Duration};
 use tokio::time::timeout;
 
-/// Most time for which a replica that the map removes is kept because its children are not durable, besides the time to
-/// write their rows.
+/// Time in which a node expects its children to become durable, besides the time to write their rows.
 const CHILDREN_DURABLE_DEADLINE: Duration = Duration::from_secs(60);
 /// A disk that is not defect writes at least this much of a snapshot per second.
 const WRITTEN_BYTES_PER_S: u64 = 8 << 20;
@@ -124,7 +122,7 @@ async fn open(node: &Arc<Node>, here: Replica, found: Recovered, new: NewChild) 
     }
 }
 
-/// How long this node keeps replicas that the map removes, if their children are not durable.
+/// The time after which children that are still not durable point to a failing disk.
 pub(crate) fn durable_deadline(node: &Node) -> Duration {
     let partitions = node.partitions();
     let unwritten = partitions.iter().filter(|here| !here.group().is_durable());

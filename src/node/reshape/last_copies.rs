@@ -13,6 +13,7 @@ use bytes::Bytes;
 use meridian_base::{
     key::{KeyspaceId, NodeId, PartitionId, ReplicaId, Span},
     plant::{Bug, planted},
+    points::{self, Point},
 };
 use meridian_env as env;
 use meridian_kv as kv;
@@ -65,7 +66,7 @@ impl Donor {
         }
     }
 
-    pub(super) const fn key(&self) -> (PartitionId, ReplicaId) {
+    pub(crate) const fn key(&self) -> (PartitionId, ReplicaId) {
         (PartitionId(self.partition), ReplicaId(self.replica))
     }
 
@@ -152,20 +153,35 @@ async fn read(replicas: &Replicas, donor: &Donor, position: &[u8], config: &kv::
     store.ok_or_else(|| io::Error::other(format!("{replica} of {id} no longer has the rows that a recovery needs")))
 }
 
-/// To be called before this node follows the map `new` in place of `old`. Keeps the right partitions of merges that the left ones
-/// here have missed.
-pub(crate) fn keep_merged(node: &Node, old: &Map, new: &Map) -> io::Result<()> {
-    for gone in old.partitions_on(node.id()).filter(|known| new.partition(known.id).is_none()) {
-        // Followers often hear of a merge a moment after the map. They need nothing while their leader lives.
-        let left = new.locate(gone.keyspace, &gone.span.start).and_then(|left| node.partition(left.id));
-        if left.is_some_and(|left| is_led(node, &left)) {
-            continue;
-        }
-        if let Some(donor) = running_donor(node, gone).filter(|donor| donor.is_needed(node, new)) {
-            keep(&node.replicas, donor)?;
-        }
+/// To be called before this node follows the map `new` in place of `old`. Keeps the donors of [`missed_merges`].
+pub(crate) async fn keep_merged(node: &Node, old: &Map, new: &Map) -> io::Result<()> {
+    for donor in missed_merges(node, old, new) {
+        keep(&node.replicas, donor)?;
+    }
+
+    let merged: Vec<PartitionId> = merged_away(node, old, new).map(|right| right.id).collect();
+    for id in merged {
+        points::pass(Point::MergeFollowing, id).await;
     }
     Ok(())
+}
+
+/// The right partitions of merges that the left ones on this node have missed.
+pub(crate) fn missed_merges(node: &Node, old: &Map, new: &Map) -> Vec<Donor> {
+    // Followers often hear of a merge a moment after the map. They need nothing while their leader lives.
+    let is_left_led = |right: &placement::Partition| {
+        let left = new.locate(right.keyspace, &right.span.start).and_then(|left| node.partition(left.id));
+        left.is_some_and(|left| is_led(node, &left))
+    };
+
+    let unled = merged_away(node, old, new).filter(|right| !is_left_led(right));
+    unled.filter_map(|right| running_donor(node, right)).filter(|donor| donor.is_needed(node, new)).collect()
+}
+
+/// The partitions on this node whose keys belong to a neighbour in the map `new`.
+fn merged_away<'a>(node: &Node, old: &'a Map, new: &'a Map) -> impl Iterator<Item = &'a placement::Partition> {
+    let gone = old.partitions_on(node.id()).filter(|known| new.partition(known.id).is_none());
+    gone.filter(|known| new.keyspaces().contains_key(&known.keyspace))
 }
 
 /// Whether a replica knows a leader, and the node of that leader is in contact.

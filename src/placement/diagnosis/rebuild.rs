@@ -7,7 +7,7 @@
 //! * a replica leaves only while a majority of the members is sound, and its files go only after its group has committed that;
 //! * a partition gets its missing member before the next damaged one leaves.
 
-use super::view::{Availability, View, nodes_of};
+use super::view::{Availability, View, nodes_of, quorum};
 use crate::{Partition, Phase, Step, planner::driver_replicas};
 use meridian_base::key::{DRIVER, NodeId, Replica};
 
@@ -45,7 +45,20 @@ impl View<'_> {
         if partition.members.contains(&damaged) && !self.is_complete(partition) {
             return None;
         }
-        let nodes = nodes_of(partition).filter(|node| *node != damaged.node).collect();
-        Some(Step::SetTarget { partition: partition.id, epoch: partition.epoch, nodes })
+        Some(removal(partition, damaged.node))
     }
+
+    /// The step that takes the running replica on a node out of its partition, if all other members work and are a quorum without it.
+    #[must_use]
+    pub fn removal_of_spare(&self, partition: &Partition, node: NodeId) -> Option<Step> {
+        let able_others = self.able(partition).into_iter().filter(|other| *other != node).count();
+        let is_spare = able_others + 1 == partition.members.len() && able_others >= quorum(partition);
+        let is_member = partition.members.iter().any(|member| member.node == node);
+        (is_member && is_spare && self.is_complete(partition)).then(|| removal(partition, node))
+    }
+}
+
+fn removal(partition: &Partition, node: NodeId) -> Step {
+    let nodes = nodes_of(partition).filter(|other| *other != node).collect();
+    Step::SetTarget { partition: partition.id, epoch: partition.epoch, nodes }
 }

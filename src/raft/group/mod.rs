@@ -186,7 +186,13 @@ impl<M: Machine> Group<M> {
     /// split.
     #[must_use]
     pub fn is_durable(&self) -> bool {
-        self.0.running.snapshots.is_durable() && self.read(|machine, _| machine.may_freeze())
+        self.is_seed_durable() && self.read(|machine, _| machine.may_freeze())
+    }
+
+    /// Whether the state that this replica began with is durable.
+    #[must_use]
+    pub fn is_seed_durable(&self) -> bool {
+        self.0.running.snapshots.is_durable()
     }
 
     /// Keeps `claim` until the state that this replica began with is durable. Drops it at once if that is so already.

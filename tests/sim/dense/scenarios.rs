@@ -8,13 +8,13 @@ use crate::{
 };
 use meridian_base::{
     error::{Error, Reason},
-    key::{DRIVER, Layout, PartitionId},
+    key::{DRIVER, Layout, NodeId, PartitionId},
     points::{Point, Wait},
 };
 use meridian_env::spawn;
 use meridian_log::memory::Lose;
 use meridian_node::{SplitAt, merge_partitions, query_driver, split_partition};
-use meridian_placement::{SplitPoints, decisions::ExplainQuery, diagnosis::Kind};
+use meridian_placement::{Command, SplitPoints, Step, decisions::ExplainQuery, diagnosis::Kind};
 use meridian_proto::{op::Op, v1};
 use meridian_raft::RaftConfig;
 use std::{sync::Arc, time::Duration};
@@ -29,6 +29,7 @@ crate::scenarios! {
     the_doctor_leads_out_of_a_split_whose_rows_older_nodes_have_lost,
     a_split_without_a_quorum_bounds_its_log_and_is_named_to_clients_and_by_the_doctor,
     no_split_or_merge_begins_without_a_quorum,
+    a_node_that_cannot_write_a_child_keeps_the_parent_until_the_others_have_the_child,
 }
 
 const LOG_BYTES_MAX: u64 = 4_096;
@@ -168,6 +169,7 @@ fn the_doctor_leads_out_of_a_split_whose_rows_older_nodes_have_lost() {
             recover(&world, child).await.expect("recovered");
             let error = has_row(&world, via, "z").await.expect_err("lost rows do not look like no rows");
             assert!(error.message.contains("has lost all rows"), "{error}");
+            assert!(error.metadata.iter().all(|(_, fact)| fact != "EVENTUAL reads"), "{error:?}");
             assert!(has_row(&world, via, "a").await.expect("read"));
         });
     });
@@ -252,5 +254,45 @@ fn no_split_or_merge_begins_without_a_quorum() {
 
         sleep(2 * A_WHILE).await;
         assert!(!has_load().await, "an old report would make it look idle");
+    });
+}
+
+fn a_node_that_cannot_write_a_child_keeps_the_parent_until_the_others_have_the_child() {
+    simulate(4, Settings::default(), async |world| {
+        world.form(5).await;
+        let parent = world.partition_of("default");
+        Writer::open(&world, "first").await.put("default", "z", "old").await;
+        world.until_stable().await;
+
+        // The quorum of the child is the leader, and a node that has its rows only in the parent's log.
+        let in_map = |id| world.map().expect("nodes run").partition(id).expect("it stays").clone();
+        let leader = world.leader_of(parent).expect("led");
+        let members: Vec<u64> = in_map(parent).members.iter().map(|member| member.node.0).collect();
+        let followers: Vec<u64> = members.iter().copied().filter(|n| *n != leader).collect();
+        let [full, absent] = followers[..] else { panic!("{members:?}") };
+        world.crash(absent, Lose::All).await;
+        world.snapshots(full).set_full(true);
+        let node = world.node(leader);
+        let split = split_partition(&node, parent, SplitAt::Position("m".into()), Instant::now() + DEADLINE);
+        let child = world.on(leader, split).await.expect("split");
+
+        let nodes = world.all().into_iter().filter(|n| *n == leader || !members.contains(n)).map(NodeId).collect();
+        let step = Step::SetTarget { partition: parent, epoch: in_map(parent).epoch, nodes };
+        world.drive(leader, Command::Step(step)).await;
+        sleep(3 * A_WHILE).await;
+        assert_eq!(in_map(parent).replica_on(NodeId(full)), None);
+
+        world.crash(full, Lose::All).await;
+        world.restart(full);
+        sleep(DEADLINE).await;
+        assert!(has_row(&world, leader, "z").await.expect("the child still has its quorum"));
+
+        // The disk stays full. With the third member back, the node can leave the child, and then needs no parent.
+        let first_replica = in_map(child).replica_on(NodeId(full)).expect("a member");
+        world.restart(absent);
+        sleep(3 * A_WHILE).await;
+        assert!(!in_map(child).members.contains(&first_replica));
+        assert!(world.node(full).partition(parent).is_none());
+        assert!(has_row(&world, leader, "z").await.expect("read"));
     });
 }
