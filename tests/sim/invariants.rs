@@ -193,7 +193,8 @@ impl Seen {
         (index, term, digest): (u64, u64, u64),
         failures: &Failures,
     ) {
-        let (id, me) = (group.id(), group.replica());
+        let id = group.id();
+        let me = group.replica();
         let glance = Glance {
             state: (index, term, digest),
             leadership: group.leadership(),

@@ -238,7 +238,7 @@ impl Course {
 
     /// The steps after the checks of the workloads.
     async fn run_endings(&self, copies: Option<&Copies>) {
-        let (world, plan) = (&self.world, &self.plan);
+        let Self { world, plan, .. } = self;
         if let Some((dense, copies)) = plan.dense.zip(copies) {
             OptionFuture::from(dense.ending.map(|ending| ending.run(world, copies, &self.failures))).await;
             return;

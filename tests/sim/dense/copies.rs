@@ -56,10 +56,13 @@ impl Copies {
     /// Checks from now on, until the check of the world's points is replaced.
     pub(crate) fn watch(world: &World, failures: &Arc<Failures>) -> Arc<Self> {
         let copies = Arc::new(Self { world: world.clone(), origins: Mutex::default(), epochs: Mutex::default() });
-        let (this, failures) = (Arc::clone(&copies), Arc::clone(failures));
+        let this = Arc::clone(&copies);
+        let failures = Arc::clone(failures);
+
         world.points().set_check(Some(Arc::new(move |n, point, id| {
             this.learn();
-            let (this, failures) = (Arc::clone(&this), Arc::clone(&failures));
+            let this = Arc::clone(&this);
+            let failures = Arc::clone(&failures);
             let may_give_up = id != DRIVER && matches!(point, Point::SnapshotStored | Point::ReplicaDestroyed);
             may_give_up.then(|| -> Wait {
                 Box::pin(async move {

@@ -9,6 +9,7 @@ pub(crate) mod lost_majority;
 pub(crate) mod scenarios;
 
 use crate::{
+    backups::BackupPlan,
     faults::{
         Fault, Target,
         absences::Updates,
@@ -28,6 +29,8 @@ use serde::{Deserialize, Serialize};
 const CHAOS_MS: u64 = 11_000;
 /// A plan that ends with a lost majority has no other faults.
 const QUIET_MS: u64 = 300;
+/// Share of the plans with backups, or with reads at a snapshot.
+const SHARE_WITH_HISTORY: f64 = 0.08;
 
 /// What a dense plan has besides its faults.
 #[derive(Clone, Copy, PartialEq, Debug, Serialize, Deserialize)]
@@ -68,10 +71,17 @@ fn pick<T: Copy>(rng: &mut StdRng, among: &[T]) -> T {
 /// The dense plan of a seed.
 pub(crate) fn plan(seed: u64) -> Plan {
     use Subject::{Merges, Moves, Recovery, Splits};
-    plan_about(
-        seed,
-        pick(&mut stream(seed, "subject"), &[Splits, Splits, Splits, Merges, Merges, Moves, Recovery, Recovery]),
-    )
+    let rng = &mut stream(seed, "subject");
+    let subject = pick(rng, &[Splits, Splits, Splits, Merges, Merges, Moves, Recovery, Recovery]);
+    let mut plan = plan_about(seed, subject);
+
+    // Backups and reads at a snapshot follow the bounds of partitions. Few plans have them, because they take longer.
+    if subject != Recovery && rng.random_bool(SHARE_WITH_HISTORY) {
+        plan.backups = BackupPlan::of(seed).map(|asked| BackupPlan { recovery: None, silence: false, ..asked });
+        plan.features.positions = plan.backups.is_none();
+        plan.features.reshape = plan.features.positions;
+    }
+    plan
 }
 
 pub(crate) fn plan_about(seed: u64, subject: Subject) -> Plan {
@@ -162,7 +172,8 @@ fn timeline(rng: &mut StdRng, subject: Subject, nodes: u64) -> Vec<Planned> {
         let target = Target::Node(rng.random_range(1..=nodes));
         let away = Fault::Crash { target: target.clone(), torn: false };
         let fault = if rng.random_bool(0.7) { away } else { Fault::Withhold { target, what: Updates::Logs } };
-        let (at_ms, for_ms) = (rng.random_range(100..2_000), rng.random_range(2_000..8_000));
+        let at_ms = rng.random_range(100..2_000);
+        let for_ms = rng.random_range(2_000..8_000);
         add(rng, at_ms, for_ms, fault);
 
         if rng.random_bool(0.6) {
