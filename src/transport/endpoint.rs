@@ -105,7 +105,7 @@ impl Reply {
             self.outbound.answer(self.to, self.kind, self.call, body);
             return;
         }
-        let is_urgent = self.kind.is_urgent() || body.len() <= URGENT_ANSWER_BYTES;
+        let is_urgent = self.kind.is_urgent(body.len()) || body.len() <= URGENT_ANSWER_BYTES;
         let lane = self.outbound.lane(self.to, self.kind, is_urgent);
         let frame = Frame { kind: self.kind, call: self.call, reply: true, body };
         if let Err(error) = self.outbound.transport.send(self.to, lane, frame) {
@@ -288,9 +288,10 @@ impl Endpoint {
         deadline: Duration,
     ) -> impl Future<Output = Result<Bytes, CallError>> + Send + use<> {
         let until = Instant::now() + deadline.min(CALL_DEADLINE_MAX);
+        let is_urgent = kind.is_urgent(body.len());
         let begun = match kind.is_client_traffic() && self.is_hopeless(to, body.len(), deadline) {
             true => Err(CallError::QueueFull),
-            false => self.begin_call(to, kind, body, kind.is_urgent()),
+            false => self.begin_call(to, kind, body, is_urgent),
         };
         async move { timeout_at(until, begun?).await.unwrap_or(Err(CallError::Timeout)) }
     }
@@ -316,7 +317,8 @@ impl Endpoint {
         patience: Duration,
     ) -> impl Future<Output = Result<Bytes, CallError>> + Send + use<> {
         let link = self.link(to);
-        let begun = self.begin_call(to, kind, body, kind.is_urgent()).map(|call| (link.position(call.lane), call));
+        let is_urgent = kind.is_urgent(body.len());
+        let begun = self.begin_call(to, kind, body, is_urgent).map(|call| (link.position(call.lane), call));
         async move {
             let (position, mut call) = begun?;
             let mut moved_at = Instant::now();
@@ -372,7 +374,7 @@ impl Endpoint {
             self.dispatch(to, kind, 0, body);
             return Ok(());
         }
-        let lane = self.outbound.lane(to, kind, kind.is_urgent());
+        let lane = self.outbound.lane(to, kind, kind.is_urgent(body.len()));
         self.outbound.transport.send(to, lane, Frame { kind, call: 0, reply: false, body })
     }
 

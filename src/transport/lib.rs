@@ -166,10 +166,16 @@ impl Kind {
         }
     }
 
-    /// Whether frames of this kind take another lane when theirs is backed up. Elections and reads wait for them, or a node
-    /// counts as down without them.
+    /// Whether a frame of this kind, with a body of this length, takes another lane when its own is backed up. Elections, reads or
+    /// the keys of a split wait for such frames, or a node counts as down without them.
     #[must_use]
-    pub const fn is_urgent(self) -> bool {
+    pub const fn is_urgent(self, bytes: usize) -> bool {
+        // The change for a split has some hundred bytes. A whole map would delay the heartbeats.
+        const URGENT_CHANGE_BYTES_MAX: usize = 16 << 10;
+        if matches!(self, Self::MapChange | Self::DriverCommand) {
+            return bytes <= URGENT_CHANGE_BYTES_MAX;
+        }
+
         matches!(
             self,
             Self::Ping

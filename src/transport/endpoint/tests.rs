@@ -1,6 +1,9 @@
 //! Tests of calls and services, over the network in memory.
 
-use super::{super::memory::MemoryNetwork, *};
+use super::{
+    super::memory::{MemoryNetwork, Shape},
+    *,
+};
 
 const A: NodeId = NodeId(1);
 const B: NodeId = NodeId(2);
@@ -146,4 +149,24 @@ fn call_ids_begin_at_a_random_number() {
     };
     assert_ne!(first(1), first(2));
     assert_eq!(first(1), first(1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_short_changes_of_the_map_and_their_commands_overtake_rows_on_a_full_link() {
+    let (network, a, b) = pair();
+    network.shape(A, B, Shape { bytes_per_s: 1 << 20, ..Shape::default() });
+    for kind in [Kind::MapChange, Kind::DriverCommand] {
+        b.register(kind, Arc::new(Echo));
+    }
+
+    // These rows need four seconds.
+    let rows = Bytes::from(vec![0; 4 << 20]);
+    a.cast(B, Kind::RaftAppend, rows).unwrap();
+
+    let whole_map = Bytes::from(vec![0; 20 << 10]);
+    for kind in [Kind::MapChange, Kind::DriverCommand] {
+        assert_eq!(a.call_while_moving(B, kind, number(1), SOON).await, Ok(number(1)));
+        assert_eq!(a.call(B, kind, number(2), SOON).await, Ok(number(2)));
+        assert_eq!(a.call(B, kind, whole_map.clone(), SOON).await, Err(CallError::Timeout));
+    }
 }
