@@ -185,9 +185,12 @@ fn merged_away<'a>(node: &Node, old: &'a Map, new: &'a Map) -> impl Iterator<Ite
 }
 
 /// Whether a replica knows a leader, and the node of that leader is in contact.
-pub(super) fn is_led(node: &Node, here: &Partition) -> bool {
-    let is_heard = |leader: NodeId| node.liveness.contact(leader).is_some_and(|silence| silence < CONTACT_LOST_AFTER);
-    here.group().leadership().leader.is_some_and(|leader| is_heard(leader.node))
+fn is_led(node: &Node, here: &Partition) -> bool {
+    here.group().leadership().leader.is_some_and(|leader| is_in_contact(node, leader.node))
+}
+
+pub(super) fn is_in_contact(node: &Node, other: NodeId) -> bool {
+    node.liveness.contact(other).is_some_and(|silence| silence < CONTACT_LOST_AFTER)
 }
 
 /// The donors that the map has removed, and that this node has kept.

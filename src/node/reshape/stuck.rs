@@ -71,7 +71,9 @@ fn why_waiting(node: &Node, partition: &Partition) -> Option<String> {
         return with_command(format!("{id} waits until {left} completes or cancels their merge"), left);
     }
 
-    if partition.is_new_child() && last_copies::is_empty(&here) && !last_copies::is_led(node, &here) {
+    // An empty replica knows no leader before its snapshot has arrived, which can take long. The node knows that leader from its notice.
+    let is_led = node.routing.leader(id).is_some_and(|leader| last_copies::is_in_contact(node, leader.node));
+    if partition.is_new_child() && last_copies::is_empty(&here) && !is_led {
         return with_command(format!("{id} has no rows here, and no leader sends them"), id);
     }
 

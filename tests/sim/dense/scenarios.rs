@@ -29,6 +29,7 @@ crate::scenarios! {
     the_doctor_leads_out_of_a_split_whose_rows_older_nodes_have_lost,
     a_split_without_a_quorum_bounds_its_log_and_is_named_to_clients_and_by_the_doctor,
     no_split_or_merge_begins_without_a_quorum,
+    a_slow_move_of_a_new_child_is_no_outage,
     a_node_that_cannot_write_a_child_keeps_the_parent_until_the_others_have_the_child,
 }
 
@@ -294,5 +295,29 @@ fn a_node_that_cannot_write_a_child_keeps_the_parent_until_the_others_have_the_c
         assert!(!in_map(child).members.contains(&first_replica));
         assert!(world.node(full).partition(parent).is_none());
         assert!(has_row(&world, leader, "z").await.expect("read"));
+    });
+}
+
+fn a_slow_move_of_a_new_child_is_no_outage() {
+    simulate(5, Settings::default(), async |world| {
+        let _hooked = Hooked::new(&world);
+        world.form(4).await;
+        let parent = world.partition_of("default");
+        let node = world.node(1);
+        let split = split_partition(&node, parent, SplitAt::Position("m".into()), Instant::now() + DEADLINE);
+        let id = world.on(1, split).await.expect("split");
+
+        world.points().set_check(Some(Arc::new(move |_, point, passing| {
+            let is_held = point == Point::SnapshotReceived && passing == id;
+            is_held.then(|| -> Wait { Box::pin(std::future::pending()) })
+        })));
+        let child = node.routing().map().partition(id).expect("split").clone();
+        let nodes: Vec<NodeId> = world.all().into_iter().map(NodeId).collect();
+        let added = *nodes.iter().find(|n| child.replica_on(**n).is_none()).expect("one of four");
+        world.drive(1, Command::Step(Step::SetTarget { partition: id, epoch: child.epoch, nodes })).await;
+
+        sleep(A_WHILE).await;
+        assert_eq!(world.node(added.0).partition(id).expect("opened").group().applied().index, 0);
+        assert_eq!(outages(&world).await, []);
     });
 }
