@@ -185,6 +185,7 @@ impl Kind {
                 | Self::Sleep
                 | Self::RaftVote
                 | Self::RaftPreVote
+                | Self::RaftTransfer
                 | Self::ReadIndex
                 | Self::LeadershipCheck
                 | Self::LeadershipChecks

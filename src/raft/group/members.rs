@@ -1,4 +1,4 @@
-//! Changes the members of a group and transfers its leadership.
+//! Changes the members of a group.
 //!
 //! [`RunningReplica::set_members`] looks at the members, takes the next step towards the target, and repeats that until
 //! the target is reached. The steps are:
@@ -42,7 +42,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 pub const LAG_MAX: u64 = 128;
 
 /// Time between two looks at the progress.
-const POLL_EVERY: Duration = Duration::from_millis(50);
+pub(super) const POLL_EVERY: Duration = Duration::from_millis(50);
 
 /// How long a leader that is to be removed waits for a voter of the target to catch up. Without such a voter, the group
 /// needs an election once the leader is gone.
@@ -50,9 +50,6 @@ const SUCCESSOR_PATIENCE: Duration = Duration::from_secs(10);
 
 /// How long a new member waits for a snapshot to begin with. Afterwards it gets the whole log.
 const SNAPSHOT_PATIENCE: Duration = Duration::from_secs(15);
-
-/// Time limit for openraft to accept a transfer of the leadership.
-const TRANSFER_DEADLINE: Duration = Duration::from_secs(5);
 
 /// Why the members or the leader were not changed.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -148,13 +145,13 @@ enum Step {
 }
 
 /// The state of the group from which a step is derived.
-struct View {
-    membership: Membership,
+pub(super) struct View {
+    pub(super) membership: Membership,
     at: Option<LogId>,
     committed: bool,
     leader: LeaderId,
     /// The number of entries that each replica lacks. Replicas that have not answered lately are missing.
-    lag: BTreeMap<u64, u64>,
+    pub(super) lag: BTreeMap<u64, u64>,
 }
 
 /// The next step if the goal allows none towards its target: leaves a joint configuration, and then removes learners.
@@ -234,7 +231,7 @@ fn next_step(view: &View, me: u64, target: &BTreeMap<u64, NodeId>) -> Step {
 }
 
 impl RunningReplica {
-    fn view(&self) -> Result<View, MembersError> {
+    pub(super) fn view(&self) -> Result<View, MembersError> {
         if self.is_stopping() {
             return Err(MembersError::Stopped);
         }
@@ -354,39 +351,6 @@ impl RunningReplica {
                 tracing::debug!(group = %self.group, %error, "members not changed");
                 Err(MembersError::Timeout)
             }
-        }
-    }
-
-    /// See [`Group::transfer`](super::Group::transfer).
-    pub(crate) async fn transfer(&self, to: ReplicaId) -> Result<(), MembersError> {
-        self.wake_and_confirm(Instant::now() + TRANSFER_DEADLINE).await;
-        // Writes pause until `to` has all entries.
-        self.server.pace.note_reader(to);
-        // A group that has just woken has an answer of a quorum. Answers of the other members follow within a
-        // heartbeat.
-        let answers_by =
-            Instant::now() + Duration::from_millis(2 * self.hub.config.heartbeat_ms) + 2 * self.quorum_round_trip();
-        loop {
-            let view = self.view()?;
-            if to == self.me.id {
-                return Ok(());
-            }
-            if !view.membership.voter_ids().any(|voter| voter == to.0) {
-                return Err(MembersError::Refused(format!("{to} is not a voter")));
-            }
-            // openraft cannot cancel a transfer; only an election ends it. So `to` must be able to take over.
-            if view.lag.get(&to.0).is_some_and(|lag| *lag <= LAG_MAX) {
-                break;
-            }
-            if Instant::now() >= answers_by {
-                return Err(MembersError::Refused(format!("{to} has not caught up")));
-            }
-            sleep(POLL_EVERY).await;
-        }
-        match timeout_at(Instant::now() + TRANSFER_DEADLINE, self.raft.trigger().transfer_leader(to.0)).await {
-            Ok(Ok(())) => Ok(()),
-            Ok(Err(_stopped)) => Err(MembersError::Stopped),
-            Err(_elapsed) => Err(MembersError::Timeout),
         }
     }
 }

@@ -9,6 +9,7 @@ mod fresh;
 pub(crate) mod links;
 pub(crate) mod members;
 pub(crate) mod repair;
+mod transfer;
 mod write;
 
 pub use write::WriteError;
@@ -241,17 +242,19 @@ impl<M: Machine> Group<M> {
         }
     }
 
-    /// Waits for the end of a failover. Wakes the group if it sleeps, and then asks a quorum whether this replica still leads.
+    /// Waits for the end of a failover or of a transfer's preparation. Wakes the group if it sleeps, and then asks a quorum whether this replica still leads.
     /// [`Self::write`] does the same, but a caller that stops waiting for it cannot know whether the command was proposed already.
     pub async fn wake(&self, deadline: Instant) {
         self.until_failed_over(deadline).await;
+        self.0.running.held_writes.until_released(deadline).await;
         self.0.running.wake_and_confirm(deadline).await;
     }
 
     /// Keeps the group awake, and returns whether [`Self::wake`] has to wait.
     #[must_use]
     pub fn needs_waking(&self) -> bool {
-        self.0.running.reads.sleeper.touch() || self.0.running.failover.is_holding()
+        let running = &self.0.running;
+        running.reads.sleeper.touch() || running.failover.is_holding() || running.held_writes.is_holding()
     }
 
     /// Replicates `command` and applies it. Returns its position in the log and the machine's reply.
@@ -489,7 +492,7 @@ impl<M: Machine> Group<M> {
     }
 
     /// Transfers the leadership to `to`, a voter that has caught up. Returns when `to` was asked to take over.
-    /// [`Self::watch_leadership`] shows whether it did.
+    /// [`Self::watch_leadership`] shows whether it did. New writes wait while `to` gets the last entries.
     ///
     /// # Errors
     /// See [`MembersError`].

@@ -2,20 +2,19 @@
 //!
 //! Invariant: requests are held once for each leader. Otherwise a group without a quorum would be slow to say so.
 
+use super::hold::{Hold, Holder};
 use crate::types::Leadership;
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
-use tokio::{
-    sync::Notify,
-    time::{Instant, timeout},
-};
+use tokio::time::Instant;
 
 /// What the other tasks of a replica see of its failovers.
 #[derive(Default)]
 pub(crate) struct Failover {
     is_running: AtomicBool,
-    is_holding: AtomicBool,
-    released: Notify,
+    hold: Hold,
+    /// Exists while requests are held.
+    holder: Mutex<Option<Holder>>,
     /// The leader of the last failover.
     last: Mutex<Leadership>,
 }
@@ -27,14 +26,13 @@ impl Failover {
             return false;
         }
         let is_new = std::mem::replace(&mut *self.last.lock(), leader) != leader;
-        self.is_holding.store(is_new && is_quick, Ordering::Release);
+        *self.holder.lock() = (is_new && is_quick).then(|| self.hold.begin());
         true
     }
 
     /// Lets the requests go on.
     pub(super) fn release(&self) {
-        self.is_holding.store(false, Ordering::Release);
-        self.released.notify_waiters();
+        *self.holder.lock() = None;
     }
 
     /// Allows the next failover.
@@ -45,14 +43,11 @@ impl Failover {
 
     /// Whether requests that need a leader should wait.
     pub(crate) fn is_holding(&self) -> bool {
-        self.is_holding.load(Ordering::Acquire)
+        self.hold.is_holding()
     }
 
     /// Waits until requests are no longer held, or until half of the time before `deadline` has passed.
     pub(crate) async fn until_released(&self, deadline: Instant) {
-        let released = self.released.notified();
-        if self.is_holding() {
-            let _still_held = timeout(deadline.saturating_duration_since(Instant::now()) / 2, released).await;
-        }
+        self.hold.until_released(deadline).await;
     }
 }

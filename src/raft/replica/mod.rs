@@ -9,6 +9,7 @@
 //! * [`server`]: answers the requests of the other replicas;
 //! * [`running`]: a running replica, and what can be done with it;
 //! * [`purge`]: what a replica does for the compactor;
+//! * [`hold`]: makes requests wait for a moment;
 //! * [`failover`]: holds requests while a leader is replaced;
 //! * [`receiving`]: takes the pieces of snapshots;
 //! * [`abandoned`]: ends a transfer whose sender will not finish it;
@@ -19,6 +20,7 @@ mod abandoned;
 pub(crate) mod campaign;
 pub(crate) mod compactor;
 pub(crate) mod failover;
+mod hold;
 pub(crate) mod hub;
 pub(crate) mod maintenance;
 pub(crate) mod promise;

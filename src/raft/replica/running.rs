@@ -15,8 +15,8 @@ use crate::{
         read_index::ReadIndexes,
     },
     replica::{
-        failover::Failover, hub::RaftHub, promise::Promise, purge_rule::Guess, receiving::Receiving, recover, seed,
-        server::Server,
+        failover::Failover, hold::Hold, hub::RaftHub, promise::Promise, purge_rule::Guess, receiving::Receiving,
+        recover, seed, server::Server,
     },
     storage::{
         log::Log,
@@ -103,6 +103,8 @@ pub(crate) struct RunningReplica {
     pub(crate) server: Arc<Server>,
     pub(crate) withheld: Arc<Withheld>,
     pub(crate) failover: Failover,
+    /// Holds new writes before a transfer of the leadership.
+    pub(crate) held_writes: Hold,
     /// Ends when openraft has dropped the machine.
     released: Mutex<Option<oneshot::Receiver<()>>>,
 }
@@ -206,6 +208,7 @@ impl RunningReplica {
             withheld: Arc::clone(&server.network.withheld),
             server,
             failover: Failover::default(),
+            held_writes: Hold::default(),
             released: Mutex::new(Some(released)),
         }))
     }

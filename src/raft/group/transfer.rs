@@ -1,0 +1,90 @@
+//! Transfers the leadership of a group.
+//!
+//! openraft cannot cancel a transfer: the leader refuses writes and stops its heartbeats until an election. And the successor
+//! campaigns only if it gets the last entries within an election timeout. On a full link that takes longer, and the group would
+//! have no leader for seconds. So the leader first holds new writes until the successor has all entries.
+
+use super::members::{LAG_MAX, MembersError, POLL_EVERY};
+use crate::replica::running::RunningReplica;
+use meridian_base::key::ReplicaId;
+use std::time::Duration;
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+
+/// Time limit for openraft to accept a transfer.
+const TRANSFER_DEADLINE: Duration = Duration::from_secs(5);
+/// Writes are held for this long at most, besides two round trips.
+const CATCH_UP_MAX: Duration = Duration::from_secs(1);
+
+impl RunningReplica {
+    /// See [`Group::transfer`](super::Group::transfer).
+    pub(crate) async fn transfer(&self, to: ReplicaId) -> Result<(), MembersError> {
+        self.wake_and_confirm(Instant::now() + TRANSFER_DEADLINE).await;
+        if to == self.me.id {
+            return self.view().map(drop);
+        }
+
+        // The successor must get its entries at once, even if the quorum does not need it.
+        self.server.pace.note_reader(to);
+        self.wait_until_near(to).await?;
+
+        let _writes_wait = self.held_writes.begin();
+        self.wait_for_last_entries(to).await?;
+        match timeout_at(Instant::now() + TRANSFER_DEADLINE, self.raft.trigger().transfer_leader(to.0)).await {
+            Ok(Ok(())) => Ok(()),
+            Ok(Err(_stopped)) => Err(MembersError::Stopped),
+            Err(_elapsed) => Err(MembersError::Timeout),
+        }
+    }
+
+    /// Waits until `to` answers, and lacks only a few entries.
+    async fn wait_until_near(&self, to: ReplicaId) -> Result<(), MembersError> {
+        // A group that has just woken has an answer of a quorum. Answers of the other members follow within a heartbeat.
+        let heartbeat = Duration::from_millis(self.hub.config.heartbeat_ms);
+        let answers_by = Instant::now() + 2 * heartbeat + 2 * self.quorum_round_trip();
+
+        while self.lag_of(to)?.is_none_or(|lag| lag > LAG_MAX) {
+            if Instant::now() >= answers_by {
+                return Err(not_caught_up(to));
+            }
+            sleep(POLL_EVERY).await;
+        }
+        Ok(())
+    }
+
+    /// Waits until `to` has all entries. Fails if it gets them too slowly.
+    async fn wait_for_last_entries(&self, to: ReplicaId) -> Result<(), MembersError> {
+        let until = Instant::now() + CATCH_UP_MAX + 2 * self.server.network.longest_round_trip();
+        let mut metrics = self.raft.metrics();
+        let first_lag = self.lag_of(to)?;
+
+        loop {
+            metrics.borrow_and_update();
+            let lag = self.lag_of(to)?;
+            if lag == Some(0) {
+                return Ok(());
+            }
+
+            // Without any progress, the cause may be this leader's disk. Then an election is better than keeping the leader.
+            if Instant::now() >= until {
+                let is_stuck = lag.is_some() && lag >= first_lag;
+                return if is_stuck { Ok(()) } else { Err(not_caught_up(to)) };
+            }
+            if let Ok(Err(_stopped)) = timeout(POLL_EVERY, metrics.changed()).await {
+                return Err(MembersError::Stopped);
+            }
+        }
+    }
+
+    /// The number of entries that a voter lacks. `None` if it has not answered lately.
+    fn lag_of(&self, voter: ReplicaId) -> Result<Option<u64>, MembersError> {
+        let view = self.view()?;
+        if !view.membership.voter_ids().any(|id| id == voter.0) {
+            return Err(MembersError::Refused(format!("{voter} is not a voter")));
+        }
+        Ok(view.lag.get(&voter.0).copied())
+    }
+}
+
+fn not_caught_up(to: ReplicaId) -> MembersError {
+    MembersError::Refused(format!("{to} has not caught up"))
+}
