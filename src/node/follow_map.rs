@@ -174,7 +174,9 @@ async fn prepare_for(
     new: &Map,
     behind_since: &mut Option<Instant>,
 ) -> Result<(), Duration> {
-    if !still_needed::can_follow(node, old, new) {
+    // One list serves both steps. A donor that only the second one found might not be durable.
+    let donors = last_copies::missed_merges(node, old, new);
+    if !still_needed::can_follow(node, &donors, new) {
         if behind_since.get_or_insert_with(Instant::now).elapsed() > children::durable_deadline(node) {
             still_needed::leave_unwritten_children(node, new);
             *behind_since = None;
@@ -182,8 +184,9 @@ async fn prepare_for(
         return Err(STILL_NEEDED_EVERY);
     }
     *behind_since = None;
+    still_needed::end_report(node);
 
-    last_copies::keep_merged(node, old, new).await.map_err(|error| {
+    last_copies::keep_merged(node, donors, old, new).await.map_err(|error| {
         tracing::error!(%error, "a replica that a merge removes could not be kept; the map is followed when it is");
         RETRY_EVERY
     })

@@ -3,14 +3,18 @@
 //! | the map removes | the node waits until |
 //! |---|---|
 //! | the parent of a split | each child here is durable, or is removed too |
-//! | the replica from which a partition is recovered, or one that is [kept](last_copies) | its files have all its rows |
+//! | the replica from which a partition is recovered, or one that is [kept](crate::reshape::last_copies) | its files have all its rows |
 //!
 //! No timeout ends this wait, because a quorum may depend on these rows. A node that cannot write a child [leaves its
 //! group](leave_unwritten_children) instead. The other members must commit that change, which proves that they have the child.
+//! If that is impossible, the doctor names the child.
 
-use crate::{Node, Partition, health, reshape::last_copies};
+use crate::{Node, Partition, health, reshape::last_copies::Donor};
 use meridian_env as env;
-use meridian_placement::{Command, Map, Phase, diagnosis::View};
+use meridian_placement::{
+    Command, Map, Phase,
+    diagnosis::{Kind, View},
+};
 use meridian_raft::Machine as _;
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tokio::time::Instant;
@@ -18,9 +22,8 @@ use tokio::time::Instant;
 /// Most time for an answer of the placement driver.
 const DRIVER_DEADLINE: Duration = Duration::from_secs(3);
 
-/// Whether this node can follow the map `new` in place of `old`.
-pub(super) fn can_follow(node: &Node, old: &Map, new: &Map) -> bool {
-    let kept = last_copies::missed_merges(node, old, new);
+/// Whether this node can follow the map `new`. It is going to keep the files of the replicas in `kept`.
+pub(super) fn can_follow(node: &Node, kept: &[Donor], new: &Map) -> bool {
     let is_read_later = |here: &Partition| {
         let replica = here.group().replica().id;
         let phase = new.partition(here.id).map(|partition| partition.phase);
@@ -63,11 +66,9 @@ pub(super) fn leave_unwritten_children(node: &Arc<Node>, map: &Map) {
 
     for child in unwritten_children(node, map) {
         let removal = map.partition(child.id).and_then(|known| view.removal_of_spare(known, node.id()));
-        tracing::warn!(
-            partition = %child.id,
-            leaves = removal.is_some(),
-            "the first snapshot of a new partition is not written; until it is, this node creates and destroys no replica"
-        );
+        tracing::warn!(partition = %child.id, leaves = removal.is_some(), "the first snapshot of a new partition is not written");
+        let cause = format!("the first snapshot of {} is missing", child.id);
+        node.set_host_fault(Kind::ChildUnwritten, Some(&cause));
 
         if let Some(step) = removal {
             let node = Arc::clone(node);
@@ -76,4 +77,9 @@ pub(super) fn leave_unwritten_children(node: &Arc<Node>, map: &Map) {
             });
         }
     }
+}
+
+/// Takes back the finding of [`leave_unwritten_children`].
+pub(super) fn end_report(node: &Node) {
+    node.set_host_fault(Kind::ChildUnwritten, None);
 }

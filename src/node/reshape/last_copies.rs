@@ -153,9 +153,9 @@ async fn read(replicas: &Replicas, donor: &Donor, position: &[u8], config: &kv::
     store.ok_or_else(|| io::Error::other(format!("{replica} of {id} no longer has the rows that a recovery needs")))
 }
 
-/// To be called before this node follows the map `new` in place of `old`. Keeps the donors of [`missed_merges`].
-pub(crate) async fn keep_merged(node: &Node, old: &Map, new: &Map) -> io::Result<()> {
-    for donor in missed_merges(node, old, new) {
+/// To be called before this node follows the map `new` in place of `old`. `donors` are its [`missed_merges`].
+pub(crate) async fn keep_merged(node: &Node, donors: Vec<Donor>, old: &Map, new: &Map) -> io::Result<()> {
+    for donor in donors {
         keep(&node.replicas, donor)?;
     }
 

@@ -33,6 +33,7 @@ impl Kind {
             Self::DroppedPurged => "a recent early deletion of a dropped keyspace",
             Self::EtcdRevisionLarge => "a store whose revision has 15 or more digits",
             Self::ChangeStuck => "a split or merge that does not end",
+            Self::ChildUnwritten => "a new partition that is not on its disk",
             Self::CheckFailed => "a check that cannot be made",
             _ => return None,
         })
@@ -99,6 +100,9 @@ const fn advice(fault: Kind) -> (&'static str, &'static str) {
             "Calls for these keys fail meanwhile. If the nodes never come back, `partition recover` says what can be saved; a \
              recovery can lose writes",
         ),
+        Kind::ChildUnwritten => {
+            ("Check its disk, and start the nodes that are down", "Meanwhile it creates and destroys no replica")
+        }
         Kind::DescriptorsUsedUp => (MORE_FILES, "New clients are refused, but nodes get in"),
         Kind::DescriptorsLow => (MORE_FILES, ""),
         Kind::CertificateExpired => (RENEW, "Programs that check it cannot connect"),

@@ -106,6 +106,8 @@ kinds! {
     DriverNoLeader = "driver_no_leader", "../../CONSISTENCY.md#failover", Outage => OUTAGE, Starting => PROBLEM;
     /// A split or merge has not ended for 15 seconds, or a new partition has no rows. Calls for its keys fail.
     ChangeStuck = "change_stuck", "operations.md#a-split-or-merge-does-not-end", Outage => OUTAGE;
+    /// A node cannot write the first snapshot of a new partition. Meanwhile it creates and destroys no replica.
+    ChildUnwritten = "child_unwritten", "operations.md#a-split-or-merge-does-not-end", Problem => PROBLEM;
     /// Partitions lose their quorum if one more node fails.
     Fragile = "fragile", "nodes.md#a-node-fails", Problem | Starting => PROBLEM;
     /// A node lacks log entries, so it cannot take over.

@@ -518,6 +518,23 @@ fn a_differing_replica_of_an_older_node_is_known_from_the_others_and_leaves_only
 }
 
 #[test]
+fn a_working_replica_leaves_only_if_all_others_work_and_are_a_quorum() {
+    let may_leave = |replicas: u32, lost: &[u64]| {
+        let mut state = cluster(&vec!["a"; replicas as usize]);
+        create(&mut state, replicas, 1);
+        arrive(&mut state);
+        let facts = without(&state, lost, 10_000);
+        let view = View::new(state.map(), &facts, &BTreeSet::new());
+        let partition = data(&state).next().unwrap();
+        assert!(view.removal_of_spare(partition, NodeId(9)).is_none());
+        view.removal_of_spare(partition, NodeId(1)).is_some()
+    };
+    assert!(may_leave(3, &[]) && may_leave(5, &[]));
+    assert!(!may_leave(3, &[2]) && !may_leave(5, &[2]));
+    assert!(!may_leave(1, &[]) && !may_leave(2, &[]));
+}
+
+#[test]
 fn the_age_of_the_checks_is_that_of_the_oldest_and_warns_after_a_week() {
     let state = cluster_of(3);
     let mut facts = facts(&state);

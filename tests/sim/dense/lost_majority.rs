@@ -212,13 +212,17 @@ async fn crash_once(world: World, at: Named) {
 
 /// The outages that the doctor finds in half a second.
 pub(super) async fn outages(world: &World) -> Vec<diagnosis::Finding> {
+    let mut findings = findings(world).await;
+    findings.retain(|finding| finding.level == diagnosis::Level::Outage);
+    findings
+}
+
+pub(super) async fn findings(world: &World) -> Vec<diagnosis::Finding> {
     // No simulated node checks its surroundings, and only a node that has done so tells its faults.
     world.running().into_iter().for_each(|n| world.node(n).set_host_checked());
     sleep(Duration::from_millis(500)).await;
 
-    let mut findings = diagnose(&world.node(world.running()[0]), &[].into()).findings;
-    findings.retain(|finding| finding.level == diagnosis::Level::Outage);
-    findings
+    diagnose(&world.node(world.running()[0]), &[].into()).findings
 }
 
 /// The partition that a finding says to recover.

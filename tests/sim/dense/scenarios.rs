@@ -282,6 +282,11 @@ fn a_node_that_cannot_write_a_child_keeps_the_parent_until_the_others_have_the_c
         world.drive(leader, Command::Step(step)).await;
         sleep(3 * A_WHILE).await;
         assert_eq!(in_map(parent).replica_on(NodeId(full)), None);
+        let is_reported = async || {
+            let found = super::lost_majority::findings(&world).await;
+            found.iter().any(|finding| finding.kind == Kind::ChildUnwritten)
+        };
+        assert!(is_reported().await);
 
         world.crash(full, Lose::All).await;
         world.restart(full);
@@ -294,6 +299,7 @@ fn a_node_that_cannot_write_a_child_keeps_the_parent_until_the_others_have_the_c
         sleep(3 * A_WHILE).await;
         assert!(!in_map(child).members.contains(&first_replica));
         assert!(world.node(full).partition(parent).is_none());
+        assert!(!is_reported().await);
         assert!(has_row(&world, leader, "z").await.expect("read"));
     });
 }
