@@ -1,8 +1,11 @@
 //! The planner of merges: which neighbouring partitions are too small to be worth two Raft groups.
 //!
-//! Two neighbours are merged when both have been idle and small for an hour ([`MERGE_AFTER_MS_DEFAULT`]), and each of
+//! Two neighbours are merged when they have been small and [quiet](are_quiet) for an hour ([`MERGE_AFTER_MS_DEFAULT`]), and each of
 //! them was split or merged before. Partitions that are as they were created are never merged: the user who asked for
 //! 16 partitions may not have written to them yet.
+//!
+//! Reads alone seldom keep neighbours apart. A scan counts in each partition that it passes, so a queue would keep all the empty
+//! partitions behind its head, and each scan would ask all of them.
 //!
 //! The planner remembers since when neighbours have been idle. This memory may be lost; the hour then starts again.
 //!
@@ -15,7 +18,7 @@
 
 use crate::{
     limits::MERGE_BYTES_MAX,
-    load::{Loads, PartitionLoad, REQUEST_BYTES},
+    load::{Loads, PartitionLoad},
     map::Map,
     partition::Partition,
 };
@@ -26,10 +29,12 @@ use std::collections::BTreeMap;
 pub const MERGE_AFTER_MS_DEFAULT: u64 = 3_600_000;
 /// Two neighbours are small if their bytes together are at most `split_bytes` divided by this.
 pub const SMALL_PART: u64 = 4;
-/// A partition is idle up to this many requests per second.
+/// A partition is idle up to this many writes per second.
 pub const IDLE_REQUESTS: u32 = 10;
-/// And up to this many bytes per second. Few requests can fill a link.
-const IDLE_BYTES: u64 = IDLE_REQUESTS as u64 * REQUEST_BYTES;
+/// Neighbours with up to this many reads per second together take less than a hundredth of a core.
+const QUIET_READS: u64 = 1_000;
+/// The same for their bytes per second. Few requests can fill a link.
+const QUIET_BYTES: u64 = 256 << 10;
 /// Most merges proposed by one call. During a merge, clients of one partition wait for a moment.
 pub const MERGES_PER_CALL_MAX: usize = 2;
 /// The wait for a merge doubles with each failure after the first, up to this many times.
@@ -78,8 +83,9 @@ impl MergePlanner {
         for partitions in lists {
             let mut last: Option<(&Partition, PartitionLoad)> = None;
             for right in partitions {
-                let now = idle_load(right, loads).filter(|_| !map.is_closed(right)).map(|load| (right, load));
-                let pair = last.zip(now).filter(|((_, a), (_, b))| a.bytes + b.bytes <= self.bytes_max);
+                let now = load_if_mergeable(right, loads).filter(|_| !map.is_closed(right)).map(|load| (right, load));
+                let pair =
+                    last.zip(now).filter(|((_, a), (_, b))| a.bytes + b.bytes <= self.bytes_max && are_quiet(*a, *b));
                 last = now;
                 let Some(((left, left_load), (_, right_load))) = pair else { continue };
                 let known = before.get(&left.id).filter(|(with, _)| *with == right.id);
@@ -111,13 +117,26 @@ impl MergePlanner {
 }
 
 /// The load of a partition, if it may be merged.
-fn idle_load(partition: &Partition, loads: &Loads) -> Option<PartitionLoad> {
-    let load = *loads.0.get(&partition.id)?;
-    let requests = load.reads_per_s.saturating_add(load.writes_per_s);
-    // The average of the bytes takes minutes to fade after the last request.
-    let idle = requests == 0 || (requests <= IDLE_REQUESTS && u64::from(load.traffic_per_s) <= IDLE_BYTES);
+fn load_if_mergeable(partition: &Partition, loads: &Loads) -> Option<PartitionLoad> {
     let was_split = partition.epoch.bounds > AS_CREATED && partition.id != DRIVER;
-    (idle && was_split && partition.is_stable()).then_some(load)
+    loads.0.get(&partition.id).copied().filter(|_| was_split && partition.is_stable())
+}
+
+/// Whether a merge gives no partition so much work that it would be split again.
+fn are_quiet(one: PartitionLoad, other: PartitionLoad) -> bool {
+    let both = [one, other];
+    let has_few_writes = |load: &PartitionLoad| load.writes_per_s <= IDLE_REQUESTS;
+
+    // The reads of an empty partition find nothing, and most of them go on to its neighbour.
+    if both.iter().any(|load| load.rows == 0 && load.bytes == 0 && load.writes_per_s == 0) {
+        return true;
+    }
+
+    // The average of the bytes takes minutes to fade after the last request.
+    let asked = both.iter().filter(|load| load.reads_per_s > 0 || load.writes_per_s > 0);
+    let bytes: u64 = asked.map(|load| u64::from(load.traffic_per_s)).sum();
+    let reads: u64 = both.iter().map(|load| u64::from(load.reads_per_s)).sum();
+    both.iter().all(has_few_writes) && reads <= QUIET_READS && bytes <= QUIET_BYTES
 }
 
 #[cfg(test)]

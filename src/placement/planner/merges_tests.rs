@@ -63,10 +63,28 @@ fn busy_large_and_unreported_partitions_are_not_merged() {
     let idle = PartitionLoad { bytes: MIB, ..PartitionLoad::default() };
     assert_eq!(pairs(&hold(&|_| with(Some(idle))))[0], [ids[0], ids[1]]);
     assert_eq!(hold(&|_| with(None)), []);
-    assert_eq!(hold(&|_| with(Some(PartitionLoad { reads_per_s: 6, writes_per_s: 5, ..idle }))), []);
+    assert_eq!(hold(&|_| with(Some(PartitionLoad { writes_per_s: 11, ..idle }))), []);
+    assert_eq!(hold(&|_| with(Some(PartitionLoad { reads_per_s: 30, traffic_per_s: 300_000, ..idle }))), []);
     assert_eq!(hold(&|_| with(Some(PartitionLoad { bytes: 16 * MIB, ..idle }))), [], "it would soon be split again");
-    let now_and_then = |n: u64| with(Some(PartitionLoad { reads_per_s: if n % 2 == 1 { 90 } else { 0 }, ..idle }));
+    let now_and_then = |n: u64| with(Some(PartitionLoad { reads_per_s: if n % 2 == 1 { 9_000 } else { 0 }, ..idle }));
     assert_eq!(hold(&now_and_then), [], "not idle for the whole hour");
+}
+
+#[test]
+fn scans_that_pass_through_do_not_keep_neighbours_apart() {
+    let (state, ids) = world();
+    let is_merged = |left: PartitionLoad, right: PartitionLoad| {
+        let mut planner = MergePlanner::new(None, HOUR_MS);
+        let loads = Loads([(ids[0], left), (ids[1], right)].into());
+        planner.plan(state.map(), &loads, 0);
+        !planner.plan(state.map(), &loads, HOUR_MS).is_empty()
+    };
+
+    let empty = PartitionLoad { reads_per_s: 20_000, ..PartitionLoad::default() };
+    let head = PartitionLoad { bytes: MIB, rows: 900, writes_per_s: 5_000, traffic_per_s: 9_000_000, ..empty };
+    let stragglers = PartitionLoad { bytes: 2_000, rows: 10, reads_per_s: 25, traffic_per_s: 85_000, ..empty };
+    assert!(is_merged(empty, empty) && is_merged(empty, head) && is_merged(stragglers, stragglers));
+    assert!(!is_merged(head, head) && !is_merged(stragglers, head));
 }
 
 #[test]

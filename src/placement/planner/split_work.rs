@@ -35,7 +35,7 @@ pub(super) const BUSY_PER_NODE_MAX: usize = 4;
 /// The work of a node is split for at most this many nodes at a time. If that ends the pressure, a large cluster is spared
 /// hundreds of partitions.
 const HELPERS_MAX: f64 = 4.0;
-/// The halves of a partition with less work would count as idle, and be merged again.
+/// The halves of a partition with less work would be merged again, whatever their requests are.
 const SPLIT_WORK_MIN: f64 = 2.0 * IDLE_REQUESTS as f64;
 
 /// A split for a node's own cores leaves each busy replica this many workers.
