@@ -324,6 +324,10 @@ bugs! {
     LeaseOfOwnLength = "lease-of-own-length", "release 0.5", "register (stale read)";
     /// A change of the map returns before the other nodes have it.
     ChangeReturnsEarly = "change-returns-early", "release 0.5", "the drill (a write in a dropped keyspace)";
+    /// A strong read of several partitions shows each one at a moment of its own.
+    TornReads = "torn-reads", "release 0.7", "bank (a sum or a count that never existed)";
+    /// A read of busy rows takes the earliest time of its partitions.
+    MomentOfEarliestPart = "moment-of-earliest-part", "a stale snapshot", "bank (a read without an acknowledged batch)";
     /// A count adds up pieces of one partition that were read at different moments.
     CountInPieces = "count-in-pieces", "release 0.5", "bank (a count that never existed)";
     /// A leader with a full disk overlooks that its successor is drained, and a drained leader that its successor is full.

@@ -1,9 +1,7 @@
-//! The options `--at` and `--snapshot`, with which commands read the past.
+//! The options `--at`, `--snapshot` and `--separate-moments`, which choose the moment that a command reads.
 
 use super::{
-    failure::Failure,
-    options::Options,
-    remote::Remote,
+    output::print_message,
     row_end::{utc_ms, utc_text},
 };
 use clap::Args;
@@ -33,15 +31,56 @@ pub struct PastArgs {
 
 impl PastArgs {
     /// Puts the moment into the options of a read.
-    ///
-    /// # Errors
-    /// When the snapshot cannot be opened.
-    pub async fn apply(self, read: &mut v1::ReadOptions, remote: &Remote, options: &Options) -> Result<(), Failure> {
-        read.at = match self.snapshot {
-            true => remote.snapshot(v1::SnapshotRequest { keyspaces: vec![options.keyspace.clone()] }).await?.at,
-            false => self.at.map_or(0, Time::version),
-        };
-        Ok(())
+    pub fn apply(self, read: &mut v1::ReadOptions) {
+        read.at = self.at.map_or(0, Time::version);
+        read.snapshot = self.snapshot;
+        // A get of one row is one moment anyway, but it must have all acknowledged writes, too.
+        if self.snapshot && read.consistency() != v1::Consistency::Lease {
+            *read = v1::ReadOptions { snapshot: true, ..Default::default() };
+        }
+    }
+
+    /// Makes the reads of a snapshot show the level `past`, which scripts know from earlier releases.
+    pub fn label<'a>(self, reads: impl IntoIterator<Item = &'a mut v1::ReadInfo>) {
+        for read in reads.into_iter().filter(|_| self.snapshot) {
+            read.at = read.moment.max(1);
+        }
+    }
+}
+
+/// Whether a read of several partitions shows one moment.
+#[derive(Args, Clone, Copy, Debug, Default)]
+pub struct MomentArgs {
+    /// Read each partition at a moment of its own; this is faster, but a row that moves can be missing or come twice
+    #[arg(long, conflicts_with_all = ["at", "snapshot"])]
+    separate_moments: bool,
+}
+
+/// Warns once if an answer is not one moment, although its level promises that.
+#[derive(Debug)]
+pub struct MomentWarning {
+    is_due: bool,
+}
+
+impl MomentArgs {
+    /// Puts the choice into the options of a read. `skips`: it may leave out partitions.
+    pub const fn apply(self, read: &mut v1::ReadOptions, skips: bool) -> MomentWarning {
+        read.separate_moments = self.separate_moments;
+        MomentWarning { is_due: !self.separate_moments && !skips }
+    }
+}
+
+impl MomentWarning {
+    /// Looks at the next answer.
+    pub fn note(&mut self, reads: &[v1::ReadInfo]) {
+        let is_strong =
+            |read: &v1::ReadInfo| matches!(read.consistency(), v1::Consistency::Linearizable | v1::Consistency::Lease);
+        if self.is_due && reads.iter().any(|read| is_strong(read) && !read.one_moment) {
+            self.is_due = false;
+            print_message(
+                "warning: the partitions were read at different moments; with --snapshot, the command fails instead and says why",
+            );
+        }
     }
 }
 

@@ -96,8 +96,6 @@ calls! {
 
 calls! {
     run_in_steps:
-    /// Finds the time of a snapshot.
-    snapshot(SnapshotRequest) -> SnapshotReply = Snapshot, Snapshot;
     /// Deletes a range.
     delete_range(DeleteRangeRequest) -> DeleteRangeReply = DeleteRange, DeleteRange;
     /// Counts the rows of a range.

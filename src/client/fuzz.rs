@@ -17,7 +17,7 @@ pub fn page(data: &[u8]) {
         time: 0,
         groups: None,
     };
-    let start = Position { rest: whole.clone(), limit: None };
+    let start = Position { rest: whole.clone(), limit: None, snapshot: None };
     let head = page_token::encode(&query, &start);
     let (version, hash) = (head[0], &head[2..10]);
     let Some((flags, rest)) = data.split_first() else { return };

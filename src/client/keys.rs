@@ -8,7 +8,7 @@ pub(crate) mod empty;
 pub(crate) mod json;
 mod tuples;
 
-pub use tuples::{FromParts, ToParts, key, parts};
+pub use tuples::{FromParts, ToParts, end_of, key, parts};
 
 use super::Error;
 use bytes::Bytes;

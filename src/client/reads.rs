@@ -15,7 +15,7 @@
 use super::{
     Consistency, Error, Keyspace, Session, Time,
     keys::{IntoBytes, KeyType, RawKeys, Row, empty},
-    query::BATCH_ITEMS_MAX,
+    query::{self, BATCH_ITEMS_MAX},
     remote::first_get::Asked,
     router::mismatched,
 };
@@ -104,6 +104,30 @@ read_methods!(GetMany);
 read_methods!(Count);
 read_methods!(Scan);
 
+macro_rules! moment_methods {
+    ($name:ident) => {
+        impl<K: KeyType> $name<K> {
+            /// Makes the whole read show one moment, or fail. That includes all pages of a scan, which must end within five
+            /// minutes. It has every write that was acknowledged before, at any consistency.
+            pub fn snapshot(mut self) -> Self {
+                self.read.options.snapshot = true;
+                self
+            }
+
+            /// Reads each partition at a moment of its own. That saves a round trip, but the result can miss a row that moves,
+            /// or have it twice.
+            pub fn separate_moments(mut self) -> Self {
+                self.read.options.separate_moments = true;
+                self
+            }
+        }
+    };
+}
+
+moment_methods!(GetMany);
+moment_methods!(Count);
+moment_methods!(Scan);
+
 /// Makes `.await` of an operation call its method `run`.
 macro_rules! into_future {
     ($name:ident, $output:ty) => {
@@ -174,6 +198,8 @@ impl<K: KeyType> IntoFuture for Get<K> {
 }
 
 /// Reads many rows. The result has an item for each key, in the order of the keys.
+///
+/// A linearizable or lease read of up to 1,000 keys shows one moment.
 #[derive(Debug)]
 #[must_use = "nothing is sent until it is awaited"]
 pub struct GetMany<K: KeyType> {
@@ -184,9 +210,21 @@ pub struct GetMany<K: KeyType> {
 }
 
 impl<K: KeyType> GetMany<K> {
-    /// Asks for as many keys at once as a node accepts.
-    async fn run(mut self) -> Result<Vec<Option<Row<K>>>, Error> {
-        let (mut rows, until) = (Vec::with_capacity(self.keys.len()), Instant::now() + self.deadline);
+    /// Reads the rows, and also returns for each one how it was read. `ReadInfo::one_moment` says whether all show one moment.
+    ///
+    /// # Errors
+    /// As of the operation itself.
+    pub async fn with_info(mut self) -> Result<(Vec<Option<Row<K>>>, Vec<v1::ReadInfo>), Error> {
+        let until = Instant::now() + self.deadline;
+        let needs_several = self.keys.len() > BATCH_ITEMS_MAX && self.read.options.at == 0;
+        if needs_several && self.read.options.snapshot {
+            query::check_items("keys", self.keys.len())?;
+        }
+
+        // Each request has as many keys as a node accepts.
+        let mut rows = Vec::with_capacity(self.keys.len());
+        let mut reads = Vec::with_capacity(self.keys.len());
+        self.read.options.separate_moments |= needs_several;
         loop {
             let later = self.keys.split_off(self.keys.len().min(BATCH_ITEMS_MAX));
             let (keyspace, options) = (self.keyspace.name(), self.read.to_pb());
@@ -199,17 +237,22 @@ impl<K: KeyType> GetMany<K> {
             self.read.saw(reply.items.iter().flat_map(|item| &item.read))?;
             for item in reply.items {
                 rows.push(item.row.map(Row::of_pb).transpose()?);
+                reads.extend(item.read);
             }
             if self.keys.is_empty() {
-                return Ok(rows);
+                return Ok((rows, reads));
             }
         }
+    }
+
+    async fn run(self) -> Result<Vec<Option<Row<K>>>, Error> {
+        Ok(self.with_info().await?.0)
     }
 }
 
 into_future!(GetMany, Vec<Option<Row<K>>>);
 
-/// Counts the rows of a range.
+/// Counts the rows of a range. A linearizable or lease count shows one moment.
 #[derive(Debug)]
 #[must_use = "nothing is sent until it is awaited"]
 pub struct Count<K: KeyType> {
@@ -222,6 +265,14 @@ pub struct Count<K: KeyType> {
 
 impl<K: KeyType> Count<K> {
     async fn run(self) -> Result<u64, Error> {
+        Ok(self.with_info().await?.0)
+    }
+
+    /// Counts, and also returns how each partition was read. `ReadInfo::one_moment` says whether the count shows one moment.
+    ///
+    /// # Errors
+    /// As of the operation itself.
+    pub async fn with_info(self) -> Result<(u64, Vec<v1::ReadInfo>), Error> {
         let count = v1::CountRequest {
             keyspace: self.keyspace.name(),
             range: Some(self.range),
@@ -231,7 +282,7 @@ impl<K: KeyType> Count<K> {
         match self.keyspace.execute(Op::Count(count), self.deadline).await? {
             Answer::Count(reply) => {
                 self.read.saw(&reply.reads)?;
-                Ok(reply.count)
+                Ok((reply.count, reply.reads))
             }
             _ => Err(mismatched().into()),
         }
@@ -250,8 +301,7 @@ into_future!(Count, u64);
 
 /// Reads the rows of a range, in the order of their keys.
 ///
-/// Each partition is read at a moment of its own, with the chosen consistency. So the result as a whole is not a
-/// snapshot of one moment, unless it is read [`at`](Self::at) a time.
+/// Each page of a linearizable or lease scan shows one moment. With [`snapshot`](Self::snapshot), all pages show the same one.
 #[derive(Debug)]
 #[must_use = "nothing is sent until it is awaited"]
 pub struct Scan<K: KeyType> {

@@ -467,7 +467,7 @@ impl Run<'_> {
             clock: "CLOCK_MONOTONIC of the machine that drills".to_owned(),
             nodes: cluster.names(),
             workload: workload.to_owned(),
-            promises: BTreeMap::from([("scan".to_owned(), "each partition at its own moment".to_owned())]),
+            promises: BTreeMap::from([("scan".to_owned(), "one moment for each page at strong levels".to_owned())]),
             empty_at_start: true,
             config: json!({
                 "faults": faults,

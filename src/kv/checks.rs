@@ -106,17 +106,24 @@ impl Checks {
 
     /// The checks that do not hold now.
     pub(super) fn failed(&self, bounds: &Bounds, table: &Table) -> Failed {
+        self.failed_by(table, |range| range.holds(bounds, table))
+    }
+
+    fn failed_by(&self, table: &Table, holds: impl Fn(&RangeCheck) -> bool) -> Failed {
         Failed {
             rows: positions(&self.rows, |row| !row.condition.holds(table.get(&row.key).as_ref())),
-            ranges: positions(&self.ranges, |range| !range.holds(bounds, table)),
+            ranges: positions(&self.ranges, |range| !holds(range)),
             items: Vec::new(),
         }
     }
 
     /// As [`Self::failed`]. Also fails the checks that may not have held at some time since their reads; see
-    /// [`Store::verify`](super::Store::verify).
-    pub(super) fn failed_since_read(&self, bounds: &Bounds, table: &Table) -> Failed {
-        let mut failed = self.failed(bounds, table);
+    /// [`Store::verify`](super::Store::verify). `now` is the time of the partition.
+    pub(super) fn failed_since_read(&self, bounds: &Bounds, table: &Table, now: Version) -> Failed {
+        let holds =
+            |range: &RangeCheck| range.holds_by_count(bounds, table, now).unwrap_or_else(|| range.holds(bounds, table));
+        let mut failed = self.failed_by(table, holds);
+
         let lost = |span: &Span, tokens: Option<Tokens>, read_at: Version| {
             let is_meant = |key: &[u8]| tokens.is_none_or(|tokens| tokens.contains(token(key)));
             read_at != 0 && table.may_have_lost(span, read_at, is_meant)
@@ -185,6 +192,16 @@ impl Checks {
 }
 
 impl RangeCheck {
+    /// Needs no look at the rows, because none is newer than the partition. `None` if the partition has gone on since the read,
+    /// or if the check has only some of its tokens.
+    fn holds_by_count(&self, bounds: &Bounds, table: &Table, now: Version) -> Option<bool> {
+        if self.span.is_empty() || now > self.read_at {
+            return None;
+        }
+        let part = bounds.part(&self.span, self.tokens, false).ok()?;
+        part.filter.is_none().then(|| table.count(&self.span) == self.rows)
+    }
+
     /// Looks at one row more than the range had, at most.
     fn holds(&self, bounds: &Bounds, table: &Table) -> bool {
         if self.span.is_empty() {

@@ -152,6 +152,19 @@ pub struct Served {
     pub degraded: Option<bool>,
 }
 
+/// The field `moment` in the result of a scan, a query, a count or a read of many keys. It matters only at strong levels.
+/// Histories of releases before 0.8 lack it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Moment {
+    /// The answer is that of a transaction without writes.
+    One,
+    /// It has all writes up to one version. Wrong clocks can give a later write a lower version than an earlier one.
+    AtTime,
+    /// The answer promises nothing across its partitions or pages.
+    Several,
+}
+
 /// The states of the replicas that have answered a scan or a query: the field `states` of its result. A replica has exactly
 /// the writes up to the version that its session token names.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -298,7 +311,7 @@ pub struct RunInfo {
     pub nodes: Vec<String>,
     /// Name of the workload.
     pub workload: String,
-    /// Restrictions of what an operation guarantees, for readers: `{"scan": "each partition at its own moment"}`.
+    /// Restrictions of what an operation guarantees, for readers: `{"scan": "one moment for each page at strong levels"}`.
     pub promises: BTreeMap<String, String>,
     /// Whether the keyspace was empty at the start.
     pub empty_at_start: bool,

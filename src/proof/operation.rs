@@ -2,7 +2,7 @@
 //! becomes the fields of the event that ends the operation.
 
 use super::{
-    history::{Event, Kind, Mode, Process, ReadMode, Served, States},
+    history::{Event, Kind, Mode, Moment, Process, ReadMode, Served, States},
     query::Query,
 };
 use bytes::Bytes;
@@ -295,6 +295,17 @@ pub(crate) fn served_all(parts: impl IntoIterator<Item = Served>) -> Option<Serv
         degraded: first.degraded.or(next.degraded),
         ..first
     })
+}
+
+/// How the answer to a strong read of many rows relates to real time. `pages` is its number of answers.
+pub(crate) fn moment_of(reads: &[v1::ReadInfo], pages: usize) -> Moment {
+    // Nodes before release 0.8 say nothing, but one answer of one partition has always been one moment.
+    let is_one = pages == 1 && reads.iter().all(|read| read.one_moment || reads.len() == 1 && !read.degraded);
+    match is_one {
+        true if reads.iter().any(|read| read.moment != 0) => Moment::AtTime,
+        true => Moment::One,
+        false => Moment::Several,
+    }
 }
 
 /// Sums up the states of the replicas that have answered one scan or query. `None` if a reply does not name its state.

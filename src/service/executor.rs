@@ -466,6 +466,8 @@ impl Call<'_> {
                 has_locks: store.has_locks(),
                 is_reserved: false,
                 waits_since: 0,
+                one_moment: false,
+                moment: 0,
                 scan: None,
                 at: point.at.unwrap_or(0),
             };

@@ -139,6 +139,10 @@ impl Caller for Forwarder {
         self.executor.node.response_budget().page_bytes_max() as usize
     }
 
+    fn count_moment(&self, how: &'static str) {
+        metrics::counter!(meridian_telemetry::READ_MOMENTS_TOTAL, "outcome" => how).increment(1);
+    }
+
     fn hold(&self, bytes: Bytes) -> Bytes {
         self.executor.node.response_budget().count(bytes)
     }

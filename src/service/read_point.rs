@@ -264,13 +264,17 @@ async fn wait_for_time(node: &Node, partition: &Partition, at: Version, deadline
         node.feature_level().require(Level::THIRD, "reading at a time")?;
         close_time(node, partition, at, deadline).await
     };
-    // The client has only read, whatever became of the log entry.
-    closed.await.map_err(|error| Error {
+    closed.await.map_err(|error| as_error_of_read(node, partition, error))
+}
+
+/// The error of a log entry that a read has needed. The client has only read, whatever became of the entry.
+pub(crate) fn as_error_of_read(node: &Node, partition: &Partition, error: Error) -> Error {
+    Error {
         reason: if error.reason == Reason::OutcomeUnknown { Reason::LeaderUnknown } else { error.reason },
         outcome: None,
         hint: Some(node.hint(partition.id)),
         ..error
-    })
+    }
 }
 
 /// Runs `waiting` to its end, or until the group has lost its quorum: without a quorum it would wait in vain.

@@ -44,6 +44,7 @@ mod features;
 mod gateways;
 mod invariants;
 mod missed_changes;
+mod moments;
 mod plan;
 #[cfg(debug_assertions)]
 mod planted;

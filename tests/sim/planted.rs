@@ -244,6 +244,8 @@ fn provocation(bug: Bug) -> Provocation {
         Bug::RepairedReplicaVotesEarly => new(10, &[Register], &[], changed_rows, &["lost-", "logs-differ", REVERSION]),
         Bug::LeaseOfOwnLength => new(10, &[Register], &[], one_long_lease, STALE),
         Bug::ChangeReturnsEarly => unreachable!("the drill detects {bug:?}"),
+        Bug::TornReads => new(5, &[Transfers], &[], nothing, &["broken-sum", "wrong-count", "not-linearizable"]),
+        Bug::MomentOfEarliestPart => new(20, &[Transfers], &[], quiet_partitions, &["not-linearizable"]),
         Bug::CountInPieces => new(5, &[Bank], &[], nothing, &["wrong-count"]),
         Bug::BatchHalfApplied => new(5, &[Bank], &[], nothing, &["broken-sum"]),
         Bug::FullBatchLosesEntry => new(5, &[Register, Counter], DEATHS, no_snapshots, APART),
@@ -368,6 +370,13 @@ fn slow_disks(plan: &mut Plan) {
 /// Messages take long.
 fn slow_links(plan: &mut Plan) {
     plan.links = Links { delay_min_us: 5_000, delay_max_us: 40_000, loss: 0.0, duplicate: 0.0, reorder: 0.0 };
+}
+
+/// Each transfer leaves most partitions alone, so their times differ.
+fn quiet_partitions(plan: &mut Plan) {
+    for work in &mut plan.workloads {
+        *work = Work { hashed: false, partitions: 8, clients: 3, keys: 16, ..work.clone() };
+    }
 }
 
 /// Messages take even longer, and there are so many clients that reads overlap.

@@ -461,7 +461,7 @@ type BatchGetRequest struct {
 	Keyspace string `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
 	// Keys of the rows, 1 to 1,000. A key can be named more than once.
 	Keys [][]byte `protobuf:"bytes,2,rep,name=keys,proto3" json:"keys,omitempty"`
-	// How fresh the answer must be, for each row on its own. Left out: LINEARIZABLE.
+	// How fresh the answer must be. Left out: LINEARIZABLE.
 	Options *ReadOptions `protobuf:"bytes,3,opt,name=options,proto3" json:"options,omitempty"`
 	// What happens when the rows do not fit into one answer. False: the request fails with BATCH_TOO_LARGE, and the error
 	// names the size. True: the answer has as many rows as fit, and names the other keys in `unanswered`.
@@ -2191,8 +2191,8 @@ func (x *DeleteRangeReply) GetCovered() *Covered {
 
 // Reads the rows of a range, page by page.
 //
-// Each partition is read at a moment of its own, with the chosen consistency. So the result as a whole is not a
-// snapshot of one moment.
+// At LINEARIZABLE and LEASE, each page shows one moment, unless it has SKIP or `with_checks`. With `ReadOptions.snapshot`, all
+// pages show the same one.
 type ScanRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Name of the keyspace. Empty: `default`.
@@ -2214,7 +2214,7 @@ type ScanRequest struct {
 	PageToken []byte `protobuf:"bytes,7,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
 	// Return keys and versions without values.
 	KeysOnly bool `protobuf:"varint,8,opt,name=keys_only,json=keysOnly,proto3" json:"keys_only,omitempty"`
-	// How fresh the answer must be, for each partition on its own. Left out: LINEARIZABLE.
+	// How fresh the answer must be. Left out: LINEARIZABLE.
 	Options *ReadOptions `protobuf:"bytes,9,opt,name=options,proto3" json:"options,omitempty"`
 	// What to do when a partition cannot answer. Left out: FAIL.
 	OnPartitionFailure OnPartitionFailure `protobuf:"varint,10,opt,name=on_partition_failure,json=onPartitionFailure,proto3,enum=meridian.v1.OnPartitionFailure" json:"on_partition_failure,omitempty"`
@@ -3224,7 +3224,7 @@ type CountRequest struct {
 	Range *KeyRange `protobuf:"bytes,2,opt,name=range,proto3" json:"range,omitempty"`
 	// Counts only keys that begin with these bytes, as in `ScanRequest.prefix`.
 	Prefix []byte `protobuf:"bytes,3,opt,name=prefix,proto3" json:"prefix,omitempty"`
-	// How fresh the answer must be, for each partition on its own. Left out: LINEARIZABLE.
+	// How fresh the answer must be. Left out: LINEARIZABLE.
 	Options       *ReadOptions `protobuf:"bytes,4,opt,name=options,proto3" json:"options,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

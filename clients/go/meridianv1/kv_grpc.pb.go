@@ -55,7 +55,7 @@ const (
 type KvClient interface {
 	// Reads one row.
 	Get(ctx context.Context, in *GetRequest, opts ...grpc.CallOption) (*GetReply, error)
-	// Reads many rows by their keys. Each row is read at a moment of its own.
+	// Reads many rows by their keys. At LINEARIZABLE and LEASE, the answer shows one moment.
 	BatchGet(ctx context.Context, in *BatchGetRequest, opts ...grpc.CallOption) (*BatchGetReply, error)
 	// Writes one row. With a condition: only if the condition holds.
 	Put(ctx context.Context, in *PutRequest, opts ...grpc.CallOption) (*WriteReply, error)
@@ -311,7 +311,7 @@ type Kv_PipelineClient = grpc.BidiStreamingClient[PipelineRequest, PipelineReply
 type KvServer interface {
 	// Reads one row.
 	Get(context.Context, *GetRequest) (*GetReply, error)
-	// Reads many rows by their keys. Each row is read at a moment of its own.
+	// Reads many rows by their keys. At LINEARIZABLE and LEASE, the answer shows one moment.
 	BatchGet(context.Context, *BatchGetRequest) (*BatchGetReply, error)
 	// Writes one row. With a condition: only if the condition holds.
 	Put(context.Context, *PutRequest) (*WriteReply, error)

@@ -355,7 +355,17 @@ type ReadOptions struct {
 	// keeps nobody from writing. Needs the right to write the row.
 	LockWaiter uint64 `protobuf:"fixed64,9,opt,name=lock_waiter,json=lockWaiter,proto3" json:"lock_waiter,omitempty"`
 	// With `lock_waiter`: the last `ReadInfo.waits_since` other than 0. It keeps the waiter's place, also at a new leader.
-	WaitsSince    uint64 `protobuf:"fixed64,10,opt,name=waits_since,json=waitsSince,proto3" json:"waits_since,omitempty"`
+	WaitsSince uint64 `protobuf:"fixed64,10,opt,name=waits_since,json=waitsSince,proto3" json:"waits_since,omitempty"`
+	// For scans, counts and `BatchGet`: the whole read shows one moment, or it fails. That includes all pages of a scan, which
+	// must end within five minutes. It has every write that was acknowledged before, at any `consistency`. Nodes before release
+	// 0.8 ignore it: check `ReadInfo.one_moment`.
+	Snapshot bool `protobuf:"varint,11,opt,name=snapshot,proto3" json:"snapshot,omitempty"`
+	// For LINEARIZABLE and LEASE: read each partition at a moment of its own. That saves a round trip, but an answer can miss a
+	// row that moves, or have it twice.
+	SeparateMoments bool `protobuf:"varint,12,opt,name=separate_moments,json=separateMoments,proto3" json:"separate_moments,omitempty"`
+	// For nodes and the client library, with `BatchGetRequest.verify`: the leader keeps the history from now on, and confirms that
+	// with `ReadInfo.is_reserved`. 1: for some seconds. A higher, random number: until it is sent with `release`.
+	HoldFor       uint64 `protobuf:"fixed64,13,opt,name=hold_for,json=holdFor,proto3" json:"hold_for,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -460,6 +470,27 @@ func (x *ReadOptions) GetWaitsSince() uint64 {
 	return 0
 }
 
+func (x *ReadOptions) GetSnapshot() bool {
+	if x != nil {
+		return x.Snapshot
+	}
+	return false
+}
+
+func (x *ReadOptions) GetSeparateMoments() bool {
+	if x != nil {
+		return x.SeparateMoments
+	}
+	return false
+}
+
+func (x *ReadOptions) GetHoldFor() uint64 {
+	if x != nil {
+		return x.HoldFor
+	}
+	return 0
+}
+
 // Which replica served a read, and how fresh the answer is.
 type ReadInfo struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -496,7 +527,13 @@ type ReadInfo struct {
 	IsReserved bool `protobuf:"varint,14,opt,name=is_reserved,json=isReserved,proto3" json:"is_reserved,omitempty"`
 	// For `Get` with `lock_waiter`: the place in the queue. 0: the caller is in no queue, so it should pause before it asks
 	// again. That happens if the queue is full, and with nodes before release 0.5.
-	WaitsSince    uint64 `protobuf:"fixed64,15,opt,name=waits_since,json=waitsSince,proto3" json:"waits_since,omitempty"`
+	WaitsSince uint64 `protobuf:"fixed64,15,opt,name=waits_since,json=waitsSince,proto3" json:"waits_since,omitempty"`
+	// For scans, counts and `BatchGet`: the whole answer shows a state that the keyspace had at one moment. False at weak
+	// levels, with `separate_moments`, and if one moment was impossible. Nodes before release 0.8 never set it.
+	OneMoment bool `protobuf:"varint,16,opt,name=one_moment,json=oneMoment,proto3" json:"one_moment,omitempty"`
+	// With `one_moment`: the time at which the rows were read, if they were too busy to be read in the present, or for
+	// `ReadOptions.snapshot`. Otherwise 0.
+	Moment        uint64 `protobuf:"fixed64,17,opt,name=moment,proto3" json:"moment,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -632,6 +669,20 @@ func (x *ReadInfo) GetIsReserved() bool {
 func (x *ReadInfo) GetWaitsSince() uint64 {
 	if x != nil {
 		return x.WaitsSince
+	}
+	return 0
+}
+
+func (x *ReadInfo) GetOneMoment() bool {
+	if x != nil {
+		return x.OneMoment
+	}
+	return false
+}
+
+func (x *ReadInfo) GetMoment() uint64 {
+	if x != nil {
+		return x.Moment
 	}
 	return 0
 }
@@ -1211,7 +1262,7 @@ const file_meridian_v1_types_proto_rawDesc = "" +
 	"\x17meridian/v1/types.proto\x12\vmeridian.v1\"9\n" +
 	"\x05Epoch\x12\x16\n" +
 	"\x06bounds\x18\x01 \x01(\x04R\x06bounds\x12\x18\n" +
-	"\amembers\x18\x02 \x01(\x04R\amembers\"\xa7\x03\n" +
+	"\amembers\x18\x02 \x01(\x04R\amembers\"\x89\x04\n" +
 	"\vReadOptions\x12:\n" +
 	"\vconsistency\x18\x01 \x01(\x0e2\x18.meridian.v1.ConsistencyR\vconsistency\x12(\n" +
 	"\x10max_staleness_ms\x18\x02 \x01(\x04R\x0emaxStalenessMs\x12#\n" +
@@ -1226,8 +1277,11 @@ const file_meridian_v1_types_proto_rawDesc = "" +
 	"lockWaiter\x12\x1f\n" +
 	"\vwaits_since\x18\n" +
 	" \x01(\x06R\n" +
-	"waitsSinceB\x11\n" +
-	"\x0f_confirm_absent\"\xa1\x04\n" +
+	"waitsSince\x12\x1a\n" +
+	"\bsnapshot\x18\v \x01(\bR\bsnapshot\x12)\n" +
+	"\x10separate_moments\x18\f \x01(\bR\x0fseparateMoments\x12\x19\n" +
+	"\bhold_for\x18\r \x01(\x06R\aholdForB\x11\n" +
+	"\x0f_confirm_absent\"\xd8\x04\n" +
 	"\bReadInfo\x12\x1c\n" +
 	"\tpartition\x18\x01 \x01(\x04R\tpartition\x12(\n" +
 	"\x05epoch\x18\x02 \x01(\v2\x12.meridian.v1.EpochR\x05epoch\x12\x12\n" +
@@ -1246,7 +1300,10 @@ const file_meridian_v1_types_proto_rawDesc = "" +
 	"\vis_reserved\x18\x0e \x01(\bR\n" +
 	"isReserved\x12\x1f\n" +
 	"\vwaits_since\x18\x0f \x01(\x06R\n" +
-	"waitsSinceB\a\n" +
+	"waitsSince\x12\x1d\n" +
+	"\n" +
+	"one_moment\x18\x10 \x01(\bR\toneMoment\x12\x16\n" +
+	"\x06moment\x18\x11 \x01(\x06R\x06momentB\a\n" +
 	"\x05_scan\"\x8c\x01\n" +
 	"\bScanCost\x12\x12\n" +
 	"\x04rows\x18\x01 \x01(\x04R\x04rows\x12\x14\n" +

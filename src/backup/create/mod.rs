@@ -254,7 +254,8 @@ impl Backup<'_> {
     async fn expect_rows(&self) -> Result<BTreeMap<u64, u64>, BackupError> {
         let mut rows_left = BTreeMap::new();
         for saved in self.manifest.keyspaces().iter().filter(|saved| saved.layers.len() == 1) {
-            let count = v1::CountRequest { keyspace: saved.shape.name.clone(), ..Default::default() };
+            let options = Some(v1::ReadOptions { separate_moments: true, ..Default::default() });
+            let count = v1::CountRequest { keyspace: saved.shape.name.clone(), options, ..Default::default() };
             if let Answer::Count(all) = self.view.execute(Op::Count(count)).await? {
                 let rows = all.count.saturating_sub(saved.rows_estimate());
                 self.progress.expect(rows);

@@ -29,6 +29,9 @@ pub struct ReadView {
     pub applied_index: u64,
     /// Whether the level is weaker than the request asked for.
     pub degraded: bool,
+    /// Whether the whole answer of a scan or a count shows one moment. Left out if it does not.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub one_moment: bool,
     /// Token to pass to `--consistency session=…`.
     pub session_token: String,
 }
@@ -49,6 +52,7 @@ impl From<&v1::ReadInfo> for ReadView {
             partition: info.partition,
             applied_index: info.applied_index,
             degraded: info.degraded,
+            one_moment: info.one_moment,
             session_token: BASE64.encode(&info.session_token),
         }
     }

@@ -4,6 +4,8 @@ use crate::Error;
 use meridian_base::{error, key::printable};
 
 const END: char = '#';
+/// The next character. Parts have it only in an escaped form.
+const AFTER_END: char = '$';
 const SIGN: u64 = 1 << 63;
 
 /// Makes a text key from a tuple of up to eight texts, `i64` and `f64`. Keys sort as their parts do, and a key of the first
@@ -23,6 +25,26 @@ const SIGN: u64 = 1 << 63;
 /// `INVALID_FIELD` for NaN.
 pub fn key(parts: impl ToParts) -> Result<String, Error> {
     parts.encode().ok_or_else(|| error::Error::field("key", "NaN has no order, so it cannot be a part of a key").into())
+}
+
+/// A bound above all keys that begin with these parts, and below all higher ones. No key from parts is equal to it.
+///
+/// ```
+/// use meridian::client::keys::{end_of, key};
+///
+/// let from_6_through_8 = key(("score", 6))?..end_of(("score", 8))?;
+/// assert!(from_6_through_8.contains(&key(("score", 8, "Ann"))?));
+/// assert!(!from_6_through_8.contains(&key(("score", 9))?));
+/// # Ok::<(), meridian::client::Error>(())
+/// ```
+///
+/// # Errors
+/// As [`key`].
+pub fn end_of(parts: impl ToParts) -> Result<String, Error> {
+    let mut bound = key(parts)?;
+    bound.pop();
+    bound.push(AFTER_END);
+    Ok(bound)
 }
 
 /// The inverse of [`key`].

@@ -4,13 +4,14 @@
 //! or leader, so it stays valid when partitions split, merge or move. It belongs to one query: the same range, order,
 //! limit, groups and choice of values. The offset is no part of the query.
 //!
-//! Layout of version 1, with big-endian numbers:
+//! A token of a snapshot has version 2, so that older nodes refuse it. The layout, with big-endian numbers:
 //!
 //! | bytes | content |
 //! |---|---|
 //! | 1 | version |
 //! | 1 | flags: 1 if there is a limit, 2 if the range has an end |
 //! | 8 | hash of the query |
+//! | 16 | in version 2: the time of the snapshot, and the owner of its hold |
 //! | 8 | rows still wanted, if there is a limit |
 //! | 4 + n | length and bytes of the first key that is left |
 //! | 4 + n | the same for the end of the range, if it has one |
@@ -24,6 +25,7 @@ use meridian_base::{
 use sha2::{Digest as _, Sha256};
 
 const VERSION: u8 = 1;
+const VERSION_OF_SNAPSHOT: u8 = 2;
 const HAS_LIMIT: u8 = 1;
 const HAS_END: u8 = 2;
 
@@ -76,6 +78,24 @@ pub(crate) struct Position {
     pub(crate) rest: Span,
     /// Rows still wanted.
     pub(crate) limit: Option<u64>,
+    /// With `ReadOptions.snapshot`: the moment of all pages.
+    pub(crate) snapshot: Option<Snapshot>,
+}
+
+/// The moment of a long scan.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Snapshot {
+    /// The time of the rows.
+    pub(crate) at: u64,
+    /// The name of the hold on the history. 0: the last page must not release it.
+    pub(crate) owner: u64,
+}
+
+impl Snapshot {
+    /// The same for one of several parts of a scan.
+    pub(crate) const fn shared(self) -> Self {
+        Self { owner: 0, ..self }
+    }
 }
 
 /// Makes the token for a position.
@@ -90,7 +110,18 @@ pub(crate) fn rest_of(token: &Bytes) -> Option<Span> {
 
 /// A token for other keys of the same query, which has no limit.
 pub(crate) fn with_rest(token: &Bytes, rest: &Span) -> Bytes {
-    encode_for(hash_in(token), &Position { rest: rest.clone(), limit: None })
+    encode_for(hash_in(token), &Position { rest: rest.clone(), limit: None, snapshot: snapshot_of(token) })
+}
+
+/// The same for a part that is read beside others.
+pub(crate) fn with_part(token: &Bytes, part: &Span) -> Bytes {
+    let snapshot = snapshot_of(token).map(Snapshot::shared);
+    encode_for(hash_in(token), &Position { rest: part.clone(), limit: None, snapshot })
+}
+
+/// The snapshot of a token that this module has made.
+pub(crate) fn snapshot_of(token: &Bytes) -> Option<Snapshot> {
+    parse(hash_in(token), token).ok()?.snapshot
 }
 
 fn hash_in(token: &Bytes) -> u64 {
@@ -99,11 +130,15 @@ fn hash_in(token: &Bytes) -> u64 {
 
 fn encode_for(query_hash: u64, position: &Position) -> Bytes {
     let mut token = BytesMut::with_capacity(64 + position.rest.start.len());
-    token.put_u8(VERSION);
+    token.put_u8(if position.snapshot.is_some() { VERSION_OF_SNAPSHOT } else { VERSION });
     let limited = if position.limit.is_some() { HAS_LIMIT } else { 0 };
     let ended = if position.rest.end.is_some() { HAS_END } else { 0 };
     token.put_u8(limited | ended);
     token.put_u64(query_hash);
+    if let Some(Snapshot { at, owner }) = position.snapshot {
+        token.put_u64(at);
+        token.put_u64(owner);
+    }
     if let Some(limit) = position.limit {
         token.put_u64(limit);
     }
@@ -145,13 +180,19 @@ fn parse(query_hash: u64, token: &Bytes) -> Result<Position, &'static str> {
     if rest.len() < 10 {
         return Err("is too short");
     }
-    if rest.get_u8() != VERSION {
+    let version = rest.get_u8();
+    if version != VERSION && version != VERSION_OF_SNAPSHOT {
         return Err("comes from another version of Meridian");
     }
     let flags = rest.get_u8();
     if rest.get_u64() != query_hash {
         return Err("belongs to another query");
     }
+    let snapshot = match version == VERSION_OF_SNAPSHOT {
+        true if rest.len() >= 16 => Some(Snapshot { at: rest.get_u64(), owner: rest.get_u64() }),
+        true => return Err("is too short"),
+        false => None,
+    };
     let limit = match flags & HAS_LIMIT != 0 {
         true if rest.len() >= 8 => Some(rest.get_u64()),
         true => return Err("is too short"),
@@ -162,7 +203,7 @@ fn parse(query_hash: u64, token: &Bytes) -> Result<Position, &'static str> {
     if rest.has_remaining() {
         return Err("is too long");
     }
-    Ok(Position { rest: Span::new(start, end), limit })
+    Ok(Position { rest: Span::new(start, end), limit, snapshot })
 }
 
 fn get_key(rest: &mut Bytes) -> Result<Bytes, &'static str> {
@@ -203,7 +244,7 @@ mod tests {
             bit in 0..8,
         ) {
             let all = Span::all();
-            let position = Position { rest: Span::new(start.into(), end.map(Into::into)), limit };
+            let position = Position { rest: Span::new(start.into(), end.map(Into::into)), limit, snapshot: limit.filter(|at| at % 2 == 1).map(|at| Snapshot { at, owner: 7 }) };
             let token = encode(&query(&all), &position);
             prop_assert_eq!(decode(&query(&all), &token).unwrap(), position);
             let mut damaged = token.to_vec();
@@ -217,7 +258,7 @@ mod tests {
     #[test]
     fn a_token_is_bound_to_its_query() {
         let (all, part) = (Span::all(), Span::prefix(&Bytes::from_static(b"a")));
-        let token = encode(&query(&all), &Position { rest: all.clone(), limit: None });
+        let token = encode(&query(&all), &Position { rest: all.clone(), limit: None, snapshot: None });
         let others = [
             Query { reverse: true, ..query(&all) },
             Query { keys_only: true, ..query(&all) },
@@ -236,7 +277,7 @@ mod tests {
     fn a_token_made_by_hand_does_not_leave_the_range_of_its_query() {
         let part = Span::prefix(&Bytes::from_static(b"b"));
         for rest in [Span::all(), Span::new("a".into(), Some("c".into())), Span::new("b".into(), None)] {
-            let token = encode(&query(&part), &Position { rest, limit: None });
+            let token = encode(&query(&part), &Position { rest, limit: None, snapshot: None });
             assert_eq!(decode(&query(&part), &token).unwrap_err().reason, Reason::PageTokenInvalid);
         }
     }
@@ -244,7 +285,10 @@ mod tests {
     #[test]
     fn the_bytes_are_those_of_version_1() {
         let all = Span::all();
-        let token = encode(&query(&all), &Position { rest: Span::new("b".into(), Some("c".into())), limit: Some(2) });
+        let token = encode(
+            &query(&all),
+            &Position { rest: Span::new("b".into(), Some("c".into())), limit: Some(2), snapshot: None },
+        );
         let hex: String = token.iter().map(|byte| format!("{byte:02x}")).collect();
         assert_eq!(&hex[..4], "0103");
         assert_eq!(&hex[20..56], "000000000000000200000001620000000163");

@@ -139,6 +139,11 @@ impl RangeProgress {
         self.limit
     }
 
+    /// Counts rows that were returned without passing through a cell.
+    pub(crate) fn count_returned(&mut self, rows: u64) {
+        self.limit = self.limit.map(|limit| limit.saturating_sub(rows));
+    }
+
     /// Rows that were fetched and not returned yet.
     pub(crate) fn fetched(&self) -> usize {
         self.cells.iter().map(|cell| cell.rows.len()).sum()

@@ -8,7 +8,13 @@
 //! * a round brings at most [`ROUND_BYTES`], so a request never holds much more than its answer;
 //! * a row that was left out is never reported as absent.
 
-use super::{KeyspaceInfo, Router, batch_write::one_partition, caller::Caller, mismatched};
+use super::{
+    KeyspaceInfo, Router,
+    batch_write::one_partition,
+    caller::Caller,
+    mismatched,
+    moment::{self, Keys, PartKeys, PartRead, Promise, Reading, Target},
+};
 use crate::{
     consistency::{self, ReadLevel},
     query::{self, ANSWER_BYTES_MAX},
@@ -16,6 +22,7 @@ use crate::{
 use bytes::Bytes;
 use futures_util::{
     StreamExt as _,
+    future::BoxFuture,
     stream::{self, FuturesUnordered},
 };
 use meridian_base::{
@@ -27,7 +34,10 @@ use meridian_proto::{
     op::{Answer, Op},
     v1,
 };
-use std::collections::BTreeMap;
+use std::{
+    collections::BTreeMap,
+    hash::{DefaultHasher, Hash as _, Hasher as _},
+};
 use tokio::time::Instant;
 
 /// Bytes of keys and values that one round asks for. The largest row fits.
@@ -54,12 +64,14 @@ struct Progress {
     bytes: u64,
     /// In the order of the request.
     open: Vec<OpenKey>,
+    /// The keys that each answer of a partition has brought, by their indexes.
+    answers: Vec<Vec<usize>>,
 }
 
 impl Progress {
     fn new(keys: usize) -> Self {
         let open = (0..keys).map(|index| OpenKey { index, bytes: 0 }).collect();
-        Self { items: vec![v1::GetReply::default(); keys], bytes: 0, open }
+        Self { items: vec![v1::GetReply::default(); keys], bytes: 0, open, answers: Vec::new() }
     }
 
     /// Size of the complete answer, as far as the sizes of the rows are known.
@@ -83,15 +95,28 @@ impl Progress {
     fn add(&mut self, asked: &[OpenKey], reply: v1::BatchGetReply) {
         let left_out: BTreeMap<usize, u64> =
             reply.unanswered.iter().map(|left_out| (left_out.index as usize, left_out.bytes)).collect();
+        let mut answered = Vec::with_capacity(asked.len());
         for (at, (key, item)) in asked.iter().zip(reply.items).enumerate() {
             match left_out.get(&at) {
                 Some(bytes) => self.open.push(OpenKey { index: key.index, bytes: *bytes }),
                 None => {
                     self.bytes += row_bytes(&item);
                     self.items[key.index] = item;
+                    answered.push(key.index);
                 }
             }
         }
+        self.answers.extend(Some(answered).filter(|answered| !answered.is_empty()));
+    }
+
+    /// The answers of the partitions. None if there is only one, which needs no verify.
+    fn parts(&self, keys: &[Bytes]) -> Vec<PartRead> {
+        let row = |index: &usize| (keys[*index].clone(), self.items[*index].row.as_ref().map(|row| row.version));
+        let part = |answered: &Vec<usize>| {
+            let rows = PartKeys::Rows(answered.iter().map(row).collect());
+            PartRead::new(rows, self.items[answered[0]].read.as_ref(), false)
+        };
+        self.answers.iter().filter(|_| self.answers.len() > 1).map(part).collect()
     }
 
     fn into_reply(self) -> v1::BatchGetReply {
@@ -110,19 +135,76 @@ fn row_bytes(item: &v1::GetReply) -> u64 {
     item.row.as_ref().map_or(0, |row| (row.key.len() + row.value.len()) as u64)
 }
 
+/// A get of many keys that can be repeated.
+struct RowsReading<'a, C: Caller> {
+    router: &'a Router<C>,
+    keyspace: KeyspaceInfo,
+    request: v1::BatchGetRequest,
+    deadline: Instant,
+}
+
+impl<C: Caller> Reading for RowsReading<'_, C> {
+    fn target(&self) -> Target {
+        Target::new(self.keyspace, &self.request.keyspace, self.request.options.as_ref())
+    }
+
+    fn deadline(&self) -> Instant {
+        self.deadline
+    }
+
+    fn fingerprint(&self) -> u64 {
+        let mut hasher = DefaultHasher::new();
+        (self.keyspace.id, &self.request.keys).hash(&mut hasher);
+        hasher.finish()
+    }
+
+    fn keys(&self, _: &Map, _: usize) -> Keys {
+        Keys::Rows(self.request.keys.clone())
+    }
+
+    fn read_present(&mut self) -> BoxFuture<'_, Result<(Answer, Vec<PartRead>), Error>> {
+        Box::pin(async move {
+            let progress = self.router.read_rounds(self.keyspace, &self.request, self.deadline).await?;
+            let parts = progress.parts(&self.request.keys);
+            Ok((Answer::BatchGet(progress.into_reply()), parts))
+        })
+    }
+
+    fn read_past(&mut self, options: v1::ReadOptions, _: Keys) -> BoxFuture<'_, Result<Option<Answer>, Error>> {
+        Box::pin(async move {
+            let request = v1::BatchGetRequest { options: Some(options), ..self.request.clone() };
+            let progress = self.router.read_rounds(self.keyspace, &request, self.deadline).await?;
+            Ok(Some(Answer::BatchGet(progress.into_reply())))
+        })
+    }
+}
+
 impl<C: Caller> Router<C> {
     /// Reads many rows. `answer_bytes_max` of the request limits their bytes; here, 0 means no limit.
-    pub(super) async fn batch_get(
-        &self,
-        get: v1::BatchGetRequest,
-        deadline: Instant,
-    ) -> Result<v1::BatchGetReply, Error> {
+    pub(super) async fn batch_get(&self, mut get: v1::BatchGetRequest, deadline: Instant) -> Result<Answer, Error> {
         let keyspace = self.keyspace(&get.keyspace, deadline).await?;
         ReadLevel::of(get.options.as_ref())?;
         query::check_items("keys", get.keys.len())?;
         for key in &get.keys {
             query::check_key(keyspace.kind, key)?;
         }
+
+        let promise = Promise::of(get.options.as_mut());
+        if promise.needs_parts() {
+            return self.read_one_moment(&mut RowsReading { router: self, keyspace, request: get, deadline }).await;
+        }
+        let mut answer = Answer::BatchGet(Box::pin(self.read_rounds(keyspace, &get, deadline)).await?.into_reply());
+        moment::label(&mut answer, promise == Promise::AtTime);
+        Ok(answer)
+    }
+
+    /// Reads as many of the rows as fit into the answer.
+    async fn read_rounds(
+        &self,
+        keyspace: KeyspaceInfo,
+        get: &v1::BatchGetRequest,
+        deadline: Instant,
+    ) -> Result<Progress, Error> {
         let bytes_max = if get.answer_bytes_max == 0 { u64::MAX } else { get.answer_bytes_max };
         let mut progress = Progress::new(get.keys.len());
         let mut empty_rounds = 0;
@@ -133,7 +215,7 @@ impl<C: Caller> Router<C> {
             if next.is_empty() {
                 break;
             }
-            self.read_round(keyspace, &get, next, room, &mut progress, deadline).await?;
+            self.read_round(keyspace, get, next, room, &mut progress, deadline).await?;
             if !get.partial && progress.total_bytes() > bytes_max {
                 return Err(query::answer_too_large(progress.total_bytes(), bytes_max));
             }
@@ -144,12 +226,12 @@ impl<C: Caller> Router<C> {
             }
         }
         if consistency::confirms_absent(get.options.as_ref()) {
-            self.confirm_absent_items(keyspace, &get, &mut progress, deadline).await?;
+            self.confirm_absent_items(keyspace, get, &mut progress, deadline).await?;
         }
         // A client asks again for the keys that are left out. If all are, it would ask for the same keys for ever.
         match progress.open.first() {
             Some(key) if progress.open.len() == get.keys.len() => Err(query::answer_too_large(key.bytes, bytes_max)),
-            _ => Ok(progress.into_reply()),
+            _ => Ok(progress),
         }
     }
 

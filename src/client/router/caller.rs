@@ -242,6 +242,10 @@ pub trait Caller: Send + Sync + 'static {
         usize::MAX
     }
 
+    /// Called for each strong read of several partitions, with the way in which it has ended. A server counts these.
+    #[doc(hidden)]
+    fn count_moment(&self, _how: &'static str) {}
+
     /// Called with the bytes of each page that the router packs itself. A server counts these bytes until they are
     /// dropped, because it limits the memory that answers take.
     fn hold(&self, bytes: Bytes) -> Bytes {

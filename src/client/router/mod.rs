@@ -8,7 +8,7 @@
 //!
 //! | layer | what it does |
 //! |---|---|
-//! | [`Router`] | finds the keyspace, decides which partitions to ask, and puts their answers together: `row.rs`, `batch_get.rs`, `batch_write.rs`, `ranges`, `transact.rs`, `verify.rs`, `watch.rs` |
+//! | [`Router`] | finds the keyspace, decides which partitions to ask, and puts their answers together: `row.rs`, `batch_get.rs`, `batch_write.rs`, `ranges`, `moment`, `transact.rs`, `verify.rs`, `watch.rs` |
 //! | `PartitionClient` | reads from one partition, in a weaker way if that was asked for; writes to one partition, in a session |
 //! | `Dispatcher` | sends one request to one partition, and repeats it until a replica answers or none can |
 //! | `Replicas` | chooses the next replica, and remembers which nodes are near and which do not answer |
@@ -34,6 +34,7 @@ mod distances;
 mod fake_cluster;
 mod fields;
 mod map_version;
+mod moment;
 mod old_replicas;
 mod partition_client;
 mod partition_request;
@@ -170,7 +171,7 @@ impl<C: Caller> Router<C> {
         use std::mem::take;
         match op {
             Op::Get(_) => self.get(op, deadline).await.map(Answer::Get),
-            Op::BatchGet(get) => Box::pin(self.batch_get(take(get), deadline)).await.map(Answer::BatchGet),
+            Op::BatchGet(get) => Box::pin(self.batch_get(take(get), deadline)).await,
             Op::Watch(watch) => Box::pin(self.watch_once(take(watch), deadline)).await.map(Answer::Scan),
             Op::Scan(scan) => Box::pin(self.scan(take(scan), deadline)).await.map(Answer::Scan),
             Op::Count(_) | Op::Snapshot(_) | Op::DeleteRange(_) => {
@@ -200,7 +201,7 @@ impl<C: Caller> Router<C> {
     pub async fn execute_in_steps(&self, op: &mut Op, steps: &Steps) -> Result<Answer, Error> {
         use std::mem::take;
         match op {
-            Op::Count(count) => self.count(take(count), steps).await.map(Answer::Count),
+            Op::Count(count) => self.count(take(count), steps).await,
             Op::Snapshot(request) => self.snapshot(take(request), steps).await.map(Answer::Snapshot),
             Op::DeleteRange(delete) => {
                 self.delete_range(take(delete), steps).await.map(Answer::DeleteRange).map_err(or_not_applied)

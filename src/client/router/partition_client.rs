@@ -9,6 +9,7 @@ use super::{
     dispatcher::{Attempted, Dispatcher},
     fields::for_each_read,
     mismatched,
+    moment::Contended,
     partition_request::{Effect, Locate, PartitionReply, PartitionRequest, Patience},
     replicas::is_unavailable,
     write_sessions::{SessionsByKind, Ticket, no_session_in_time},
@@ -51,11 +52,16 @@ impl OpenWrite<'_> {
 pub(super) struct PartitionClient<C> {
     pub(super) dispatcher: Dispatcher<C>,
     sessions: SessionsByKind,
+    pub(super) contended: Contended,
 }
 
 impl<C: Caller> PartitionClient<C> {
     pub(super) fn new(caller: C) -> Self {
-        Self { dispatcher: Dispatcher::new(caller), sessions: SessionsByKind::default() }
+        Self {
+            dispatcher: Dispatcher::new(caller),
+            sessions: SessionsByKind::default(),
+            contended: Contended::default(),
+        }
     }
 
     pub(super) fn caller(&self) -> &C {
@@ -81,7 +87,10 @@ impl<C: Caller> PartitionClient<C> {
         deadline: Instant,
     ) -> Result<PartitionReply, Error> {
         let Some(options) = op.options_mut() else { return Err(mismatched()) };
-        let serve = ReadLevel::of(options.as_ref())?.serve();
+        let level = ReadLevel::of(options.as_ref())?;
+        // Only the leader takes a hold. It also reaches a recent time first, and is the first to end a lock.
+        let is_for_hold = options.as_ref().is_some_and(|options| options.hold_for != 0);
+        let serve = if is_for_hold { Serve::LeaderFirst } else { level.serve() };
         let degrades = consistency::degrades(options.as_ref());
         if let Some(options) = options {
             options.on_unavailable = v1::OnUnavailable::Fail as i32;

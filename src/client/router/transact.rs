@@ -29,12 +29,12 @@ pub(super) struct Place {
 }
 
 impl Place {
-    fn of_key(keyspace: KeyspaceInfo, key: &Bytes) -> Self {
+    pub(super) fn of_key(keyspace: KeyspaceInfo, key: &Bytes) -> Self {
         let start = position(keyspace.layout, key);
         Self { keyspace: keyspace.id, span: Span::new(start.clone(), Some(successor(&start))) }
     }
 
-    fn of_range(keyspace: KeyspaceInfo, part: Option<&v1::Covered>) -> Result<Self, Error> {
+    pub(super) fn of_range(keyspace: KeyspaceInfo, part: Option<&v1::Covered>) -> Result<Self, Error> {
         Ok(Self { keyspace: keyspace.id, span: positions_of_range(keyspace.layout, part)? })
     }
 

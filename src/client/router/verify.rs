@@ -28,7 +28,7 @@ use meridian_proto::{
     op::{self, Answer, Op},
     v1::{self, condition::Must},
 };
-use std::{collections::BTreeMap, time::Duration};
+use std::{borrow::Borrow, collections::BTreeMap, time::Duration};
 use tokio::time::{Instant, sleep};
 
 /// Pause before the checks begin again, because rows or partitions have changed between the rounds.
@@ -170,10 +170,19 @@ impl<C: Caller> Router<C> {
     }
 
     async fn verify_group(&self, group: &Group<'_>, deadline: Instant) -> Result<v1::TransactReply, Error> {
-        let locate = |map: &Map, _: &Op| one_partition(map, group.places.iter().copied());
-        let (keyspace, request) = (group.keyspace.clone(), group.request.clone());
-        let mut op = Op::Verify(op::Verify { keyspace, request, options: None });
-        match self.partitions().read(&locate, &mut op, None, deadline).await?.result {
+        let verify = op::Verify { keyspace: group.keyspace.clone(), request: group.request.clone(), options: None };
+        self.verify_in_one(&group.places, verify, deadline).await
+    }
+
+    /// Asks the one partition that has all these places.
+    pub(super) async fn verify_in_one(
+        &self,
+        places: &[impl Borrow<Place> + Sync],
+        verify: op::Verify,
+        deadline: Instant,
+    ) -> Result<v1::TransactReply, Error> {
+        let locate = |map: &Map, _: &Op| one_partition(map, places.iter().map(Borrow::borrow));
+        match self.partitions().read(&locate, &mut Op::Verify(verify), None, deadline).await?.result {
             Answer::Verify(reply) => Ok(*reply),
             _ => Err(mismatched()),
         }

@@ -156,7 +156,7 @@ impl Store {
     pub fn verify(&self, checks: &Checks) -> Result<Failed, NotOwned> {
         let State { bounds, table, .. } = &self.state;
         checks.check_owned(bounds)?;
-        Ok(checks.failed_since_read(bounds, table))
+        Ok(checks.failed_since_read(bounds, table, self.state.last_version))
     }
 
     /// Bytes of a row's key and value; 0 if there is no such row.

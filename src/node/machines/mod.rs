@@ -1,5 +1,6 @@
 //! The state machines that Raft replicates: the rows of a partition, and the state of the placement driver.
 
+pub(crate) mod hold_users;
 pub(crate) mod lock_waits;
 mod trail;
 pub(crate) mod watchers;

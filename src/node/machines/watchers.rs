@@ -9,6 +9,7 @@
 //!
 //! Invariant: a request that has registered before it looked at the partition's state misses no later change.
 
+use super::hold_users::ReadHolds;
 use bytes::Bytes;
 use meridian_base::key::{Span, Version, prefix_end, successor};
 use parking_lot::Mutex;
@@ -28,11 +29,12 @@ pub(crate) struct HoldUse {
     pub(crate) last: Mutex<Instant>,
     /// Held while a hold or a release is being written, so that each is written once.
     pub(crate) writing: tokio::sync::Mutex<()>,
+    pub(crate) reads: Mutex<ReadHolds>,
 }
 
 impl Default for HoldUse {
     fn default() -> Self {
-        Self { last: Mutex::new(Instant::now()), writing: tokio::sync::Mutex::default() }
+        Self { last: Mutex::new(Instant::now()), writing: tokio::sync::Mutex::default(), reads: Mutex::default() }
     }
 }
 

@@ -14,6 +14,7 @@ pub(crate) mod news;
 pub(crate) mod pings;
 mod pressure;
 pub(crate) mod progress;
+pub(crate) mod read_holds;
 pub(crate) mod retention;
 mod settings;
 mod symptoms;

@@ -5,7 +5,7 @@
 //! this hold. When none has come for [`UNUSED_MAX`], the leader writes the release.
 //!
 //! Snapshots use the same hold. A keyspace with a history of its own has a second one, which each leader keeps equal to the
-//! setting in the map.
+//! setting in the map. Reads of several partitions have [shorter ones](super::read_holds).
 //!
 //! The node limits the memory of this history: `history.bytes_max`, for all its replicas together.
 //!
@@ -111,7 +111,7 @@ pub(crate) fn follow_settings(map: &Map, partitions: &[Arc<Partition>]) {
 }
 
 #[inline(never)]
-fn write(partition: &Partition, op: kv::Op, deadline: Instant) -> BoxFuture<'_, Result<(), Error>> {
+pub(super) fn write(partition: &Partition, op: kv::Op, deadline: Instant) -> BoxFuture<'_, Result<(), Error>> {
     Box::pin(async move {
         let write = kv::Write { session: None, op };
         let mut permit = partition.write_permit(deadline);

@@ -3,11 +3,12 @@
 //!
 //! There are three checks:
 //! * in every scan with a single page, at any consistency level, the balances must add up to the initial sum. Scans
-//!   with several pages are not checked, because each page shows a different moment. Snapshots are checked like scans;
-//! * a count that one partition has answered, or that was made at a snapshot, must have as many rows as were loaded.
-//!   Batches move rows of an index, and keep their number. Other counts are not checked, because each partition shows a
-//!   different moment;
-//! * there must be a linearization of all batches, strong scans and strong reads.
+//!   with several pages, or that say that they show several moments, are not checked. Snapshots and reads of many keys are
+//!   checked like scans;
+//! * a count of one moment must have as many rows as were loaded. Batches move rows of an index, and keep their number. The
+//!   workload also counts with offsets and with lists of folders;
+//! * there must be a linearization of all batches, strong scans and strong reads. A scan [at a time](Moment::AtTime) takes
+//!   part with each of its rows, because clocks decide the order of batches for different accounts in it.
 //!
 //! The accounts are the keys that got a balance in the load phase. A balance is `AMOUNT` or `AMOUNT#TEXT`. The text can
 //! make values unique, so that the last check finds more.
@@ -19,7 +20,10 @@ use super::{
     scans::{Scan, scans},
     search::{Entry, Role, SearchResult, search},
 };
-use crate::{history::Phase, operation::INDEX_VALUE};
+use crate::{
+    history::{Moment, Phase},
+    operation::INDEX_VALUE,
+};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The value of an account. None if the row is absent.
@@ -107,7 +111,8 @@ fn check_counts(history: &History<'_>, findings: &mut Findings) {
         let Some(result) = op.completion.map(|done| &done.value) else { continue };
         let parts = result["parts"].as_array().into_iter().flatten();
         let partitions: BTreeSet<u64> = parts.filter_map(|part| part.as_u64()).collect();
-        if result["snapshot"] != true && partitions.len() != 1 {
+        let is_promised = op.moment().is_some_and(|moment| moment != Moment::Several);
+        if result["snapshot"] != true && partitions.len() != 1 && !is_promised {
             findings.count("counts of several moments", 1);
             continue;
         }
@@ -139,9 +144,12 @@ fn check_scan(scan: &Scan<'_>, accounts: &BTreeMap<&str, i64>, total: i64, loade
             findings.violation("missing-row", Some(key), format!("a scan did not return account {key:?}"), &events);
         }
         Some(_) => findings.count("scans of some accounts", 1),
-        None if scan.pages > 1 => findings.count("scans of several moments", 1),
+        None if scan.pages > 1 || scan.op.moment() == Some(Moment::Several) => {
+            findings.count("scans of several moments", 1)
+        }
         None => {
             findings.count("scans of one moment", 1);
+            findings.count("scans at a time", u64::from(scan.op.moment() == Some(Moment::AtTime)));
             if sum != total {
                 let what = format!("the accounts of a scan add up to {sum} and not to {total}");
                 findings.violation("broken-sum", None, what, &events);
@@ -159,8 +167,11 @@ fn check_order(history: &History<'_>, scans: &[Scan<'_>], accounts: &BTreeMap<&s
     }
     for scan in scans.iter().filter(|scan| scan.pages <= 1 && scan.op.is_strong()) {
         let balance = |(key, value): &(String, Option<String>)| Some((*numbers.get(key.as_str())?, value.clone()));
-        let read = scan.rows.iter().filter_map(balance).collect();
-        entries.extend(entry(&scan.op, Transfer { read, written: Vec::new() }));
+        let read: Vec<_> = scan.rows.iter().filter_map(balance).collect();
+        let together = if scan.op.moment().is_none_or(|moment| moment == Moment::One) { read.len().max(1) } else { 1 };
+        for read in read.chunks(together) {
+            entries.extend(entry(&scan.op, Transfer { read: read.to_vec(), written: Vec::new() }));
+        }
     }
     // The search knows states by their number.
     let mut states: Vec<Vec<Balance>> = vec![vec![None; numbers.len()]];

@@ -6,7 +6,7 @@
 //! | [`linear`] | the operations on each key are linearizable | a search, see there |
 //! | [`levels`] | each read is as fresh as its level and its reply say; sessions and versions do not go back | n log n |
 //! | [`counter`] | each increment was applied exactly once | n log n |
-//! | [`rows`] | scans return the right rows in the right order; scans and queries show states that their partitions had | rows returned · log n |
+//! | [`rows`] | scans return the right rows in the right order; scans and queries show states that their partitions had, and strong ones one moment | rows returned · log n |
 //! | [`bank`] | atomic batches are visible completely or not at all | n, and a search |
 //! | [`cycles`] | transactions are strictly serializable | elements read |
 //! | [`leases`] | a row that is tied to a lease ends with it, and not before | n · renewals |
@@ -33,6 +33,7 @@ pub mod format;
 pub mod leases;
 pub mod levels;
 pub mod linear;
+mod moments;
 mod ops;
 pub mod past;
 pub mod replicas;

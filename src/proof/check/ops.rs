@@ -5,7 +5,8 @@
 //! * events that are not well-formed only lead to less knowledge, never to a wrong operation. [`super::format`] reports
 //!   them.
 
-use crate::history::{Event, Kind, Process};
+use crate::history::{Event, Kind, Moment, Process};
+use serde::Deserialize as _;
 use serde_json::Value as Json;
 use std::collections::BTreeMap;
 
@@ -109,6 +110,11 @@ impl<'a> Op<'a> {
     /// Whether the reply says that the read was served at a weaker level than it asked for.
     pub(super) fn is_degraded(&self) -> bool {
         self.completion.and_then(|done| done.srv.as_ref()).is_some_and(|srv| srv.degraded == Some(true))
+    }
+
+    /// What the answer to a strong read of many rows promises. `None` at weak levels, and in histories of older releases.
+    pub(super) fn moment(&self) -> Option<Moment> {
+        Moment::deserialize(&self.completion.filter(|_| self.is_strong())?.value["moment"]).ok()
     }
 
     /// The version of the row that was written or found.

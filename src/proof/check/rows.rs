@@ -2,8 +2,8 @@
 //! or stale.
 //!
 //! A scan counts as a read of every key in the range that it covers. If it says that there is more, that range ends at
-//! its last row. Each of these reads took place at some moment during the scan. A scan is not a snapshot, because it
-//! reads partitions and pages one after the other.
+//! its last row. Each of these reads took place at some moment during the scan. A strong scan of one page must also
+//! be [one moment](super::moments).
 
 use super::{
     CheckResult, Findings,
@@ -33,6 +33,7 @@ pub fn check(history: &History<'_>) -> CheckResult {
         check_read(&index, op, &mut findings);
     }
     super::states::check(history, &scans, &index, &mut findings);
+    super::moments::check(history, &scans, &index, &mut findings);
     super::answers::check(history, &mut findings);
     findings.result("rows", &["scans", "queries"])
 }

@@ -2,12 +2,12 @@
 //! same each time.
 //!
 //! If the accounts lie in one partition, a scan requests all of them in one page. The page shows a single state of the
-//! partition, at every consistency level. If they are spread over partitions, clients read snapshots.
+//! partition, at every consistency level. If they are spread over partitions, clients also read snapshots.
 //!
 //! Each account also has a row in an index, whose key depends on its balance, as in a leaderboard. A transfer moves these
 //! rows, and their number stays the same. So a count that adds up pieces of different moments misses a row or has it twice.
 
-use super::{client::Client, past};
+use super::{client::Client, moments, past};
 use crate::{
     history::Kind,
     operation::{INDEX_VALUE, Op, Scan, Swap},
@@ -25,6 +25,8 @@ const ACCOUNTS_MAX: u32 = 40;
 const SCAN_SHARE: f64 = 0.5;
 /// The share of operations that read a snapshot, if the accounts are spread.
 const SNAPSHOT_SHARE: f64 = 0.15;
+/// The share of operations that read all rows in one of the other ways, if the accounts are spread.
+const MOMENT_SHARE: f64 = 0.15;
 /// The share of operations that count rows. The other shares are parts of the rest.
 const COUNT_SHARE: f64 = 0.15;
 
@@ -83,6 +85,7 @@ impl Bank {
             let unknown = self.accounts.iter().filter(|account| !self.known.lock().contains_key(*account));
             match unknown.choose(&mut client.rng) {
                 _ if client.rng.random_bool(SNAPSHOT_SHARE) => past::read_snapshot(client).await,
+                _ if client.rng.random_bool(MOMENT_SHARE) => moments::read(client, &self.accounts).await,
                 Some(account) if client.rng.random_bool(SCAN_SHARE) => self.read(client, account).await,
                 _ => self.transfer(client).await,
             }

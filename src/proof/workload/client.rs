@@ -14,7 +14,7 @@ use super::{Settings, Workload};
 use crate::{
     gateway::Gateway,
     history::{Event, Failure, Kind, Mode, Process, ReadMode},
-    operation::{Op, Scan, WriteResult, served, served_all, states_of, watched},
+    operation::{Op, Scan, WriteResult, moment_of, served, served_all, states_of, watched},
     recorder::Recorder,
 };
 use bytes::Bytes;
@@ -412,8 +412,9 @@ impl Client {
             gateway = self.draw_gateway();
         };
         let kvs = rows.iter().map(|row| json!([text(&row.key), self.value_of(&row.value)])).collect::<Json>();
+        let moment = moment_of(&reads, pages.len());
         event.kind = Kind::Ok;
-        event.value = json!({"kvs": kvs, "more": more, "pages": pages, "states": states_of(&reads)});
+        event.value = json!({"kvs": kvs, "more": more, "pages": pages, "states": states_of(&reads), "moment": moment});
     }
 
     fn token(&self) -> Bytes {

@@ -16,6 +16,7 @@
 mod bank;
 mod client;
 mod leases;
+mod moments;
 mod past;
 mod registers;
 mod rows;
@@ -81,7 +82,7 @@ pub enum Workload {
     Rows,
     /// Atomic transfers between accounts in one partition, and counts of the rows that they move.
     Bank,
-    /// The same between accounts in many partitions. Clients add up the balances in snapshots.
+    /// The same between accounts in many partitions. Clients add up the balances in snapshots, scans and reads of many keys.
     Transfers,
     /// Transactions that read lists in many partitions at all levels, by key or as ranges, and append to them.
     Transactions,

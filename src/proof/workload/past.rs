@@ -109,8 +109,8 @@ pub(super) async fn read_snapshot(client: &mut Client) {
 
 /// Lets a client count the keys with a prefix, with a linearizable read or at a new snapshot.
 ///
-/// The operation `count` ends with the value `{"prefix": PREFIX, "count": N, "snapshot": BOOL, "parts": [ID, …]}`. It has the
-/// id of a partition for each answer that was added up.
+/// The operation `count` ends with the value `{"prefix": PREFIX, "count": N, "snapshot": BOOL, "parts": [ID, …], "moment": …}`.
+/// It has the id of a partition for each answer that was added up.
 pub(super) async fn count(client: &mut Client, prefix: &str, at_snapshot: bool) {
     let Settings { keyspace, deadline, .. } = client.settings().clone();
     let through = Through { gateway: client.any_gateway(), keyspace, deadline, until_newer: AtomicI32::new(-1) };
@@ -157,7 +157,8 @@ impl Through {
         }
         let Answer::Count(reply) = self.send(Op::Count(count)).await? else { return Err(op::unknown()) };
         let parts: Json = reply.reads.iter().map(|read| read.partition).collect();
-        Ok(json!({ "prefix": prefix, "count": reply.count, "snapshot": at_snapshot, "parts": parts }))
+        let moment = operation::moment_of(&reply.reads, 1);
+        Ok(json!({ "prefix": prefix, "count": reply.count, "snapshot": at_snapshot, "parts": parts, "moment": moment }))
     }
 
     /// Opens a snapshot, and reads all its rows. Others write for the time `wait` between two pages.

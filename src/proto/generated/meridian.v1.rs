@@ -52,6 +52,19 @@ pub struct ReadOptions {
     /// With `lock_waiter`: the last `ReadInfo.waits_since` other than 0. It keeps the waiter's place, also at a new leader.
     #[prost(fixed64, tag = "10")]
     pub waits_since: u64,
+    /// For scans, counts and `BatchGet`: the whole read shows one moment, or it fails. That includes all pages of a scan, which
+    /// must end within five minutes. It has every write that was acknowledged before, at any `consistency`. Nodes before release
+    /// 0.8 ignore it: check `ReadInfo.one_moment`.
+    #[prost(bool, tag = "11")]
+    pub snapshot: bool,
+    /// For LINEARIZABLE and LEASE: read each partition at a moment of its own. That saves a round trip, but an answer can miss a
+    /// row that moves, or have it twice.
+    #[prost(bool, tag = "12")]
+    pub separate_moments: bool,
+    /// For nodes and the client library, with `BatchGetRequest.verify`: the leader keeps the history from now on, and confirms that
+    /// with `ReadInfo.is_reserved`. 1: for some seconds. A higher, random number: until it is sent with `release`.
+    #[prost(fixed64, tag = "13")]
+    pub hold_for: u64,
 }
 /// Which replica served a read, and how fresh the answer is.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -105,6 +118,14 @@ pub struct ReadInfo {
     /// again. That happens if the queue is full, and with nodes before release 0.5.
     #[prost(fixed64, tag = "15")]
     pub waits_since: u64,
+    /// For scans, counts and `BatchGet`: the whole answer shows a state that the keyspace had at one moment. False at weak
+    /// levels, with `separate_moments`, and if one moment was impossible. Nodes before release 0.8 never set it.
+    #[prost(bool, tag = "16")]
+    pub one_moment: bool,
+    /// With `one_moment`: the time at which the rows were read, if they were too busy to be read in the present, or for
+    /// `ReadOptions.snapshot`. Otherwise 0.
+    #[prost(fixed64, tag = "17")]
+    pub moment: u64,
 }
 /// What reading one partition cost, for one page of a scan.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -484,7 +505,7 @@ pub struct BatchGetRequest {
     /// Keys of the rows, 1 to 1,000. A key can be named more than once.
     #[prost(bytes = "bytes", repeated, tag = "2")]
     pub keys: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
-    /// How fresh the answer must be, for each row on its own. Left out: LINEARIZABLE.
+    /// How fresh the answer must be. Left out: LINEARIZABLE.
     #[prost(message, optional, tag = "3")]
     pub options: ::core::option::Option<ReadOptions>,
     /// What happens when the rows do not fit into one answer. False: the request fails with BATCH_TOO_LARGE, and the error
@@ -905,8 +926,8 @@ pub struct DeleteRangeReply {
 }
 /// Reads the rows of a range, page by page.
 ///
-/// Each partition is read at a moment of its own, with the chosen consistency. So the result as a whole is not a
-/// snapshot of one moment.
+/// At LINEARIZABLE and LEASE, each page shows one moment, unless it has SKIP or `with_checks`. With `ReadOptions.snapshot`, all
+/// pages show the same one.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ScanRequest {
     /// Name of the keyspace. Empty: `default`.
@@ -936,7 +957,7 @@ pub struct ScanRequest {
     /// Return keys and versions without values.
     #[prost(bool, tag = "8")]
     pub keys_only: bool,
-    /// How fresh the answer must be, for each partition on its own. Left out: LINEARIZABLE.
+    /// How fresh the answer must be. Left out: LINEARIZABLE.
     #[prost(message, optional, tag = "9")]
     pub options: ::core::option::Option<ReadOptions>,
     /// What to do when a partition cannot answer. Left out: FAIL.
@@ -1188,7 +1209,7 @@ pub struct CountRequest {
     /// Counts only keys that begin with these bytes, as in `ScanRequest.prefix`.
     #[prost(bytes = "bytes", tag = "3")]
     pub prefix: ::prost::bytes::Bytes,
-    /// How fresh the answer must be, for each partition on its own. Left out: LINEARIZABLE.
+    /// How fresh the answer must be. Left out: LINEARIZABLE.
     #[prost(message, optional, tag = "4")]
     pub options: ::core::option::Option<ReadOptions>,
 }
@@ -1582,7 +1603,7 @@ pub mod kv_client {
             req.extensions_mut().insert(GrpcMethod::new("meridian.v1.Kv", "Get"));
             self.inner.unary(req, path, codec).await
         }
-        /// Reads many rows by their keys. Each row is read at a moment of its own.
+        /// Reads many rows by their keys. At LINEARIZABLE and LEASE, the answer shows one moment.
         pub async fn batch_get(
             &mut self,
             request: impl tonic::IntoRequest<super::BatchGetRequest>,

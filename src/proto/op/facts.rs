@@ -7,6 +7,9 @@ use bytes::Bytes;
 /// The keyspace of requests that do not name one.
 pub const KEYSPACE_DEFAULT: &str = "default";
 
+/// As `ReadOptions.hold_for`: the partition keeps its history for some seconds.
+pub const SHORT_HOLD: u64 = 1;
+
 /// The keyspace that a request with this name is for.
 #[inline]
 #[must_use]

@@ -14,7 +14,9 @@ mod table;
 mod tests;
 mod wire;
 
-pub use facts::{Facts, KEYSPACE_DEFAULT, Keys, Mode, Rows, Touch, key_of_item, keyspace_name, keyspace_of_item};
+pub use facts::{
+    Facts, KEYSPACE_DEFAULT, Keys, Mode, Rows, SHORT_HOLD, Touch, key_of_item, keyspace_name, keyspace_of_item,
+};
 pub use wire::{Decoder, Reply, Request, is_unknown, unknown};
 
 use crate::v1;

@@ -54,6 +54,9 @@ pub fn get_body(route: &v1::Route, keyspace: &str, key: &[u8], options: Option<&
             release: false,
             lock_waiter: 0,
             waits_since: 0,
+            snapshot: false,
+            separate_moments: false,
+            hold_for: 0,
         } = options
         else {
             return None;
@@ -160,6 +163,8 @@ fn read_info_of(message: &Bytes, mut read: Fields<'_>) -> Option<v1::ReadInfo> {
         has_locks: false,
         is_reserved: false,
         waits_since: 0,
+        one_moment: false,
+        moment: 0,
     })
 }
 

@@ -160,10 +160,9 @@ impl RunningReplica {
         replay::replay(&mut machine, &mut log).await.map_err(OpenError::of_log)?;
         let pauses = LeaderPauses::new(Arc::clone(&hub.leases));
         let network = network(hub, (group, replica), &snapshots, &pauses, &log);
-        let config = Arc::clone(&hub.openraft);
-        let raft = Raft::build(replica.0, config, network.clone(), log.clone(), machine)
-            .await
-            .map_err(|fatal| OpenError::State(fatal.to_string()))?;
+
+        let built = Raft::build(replica.0, Arc::clone(&hub.openraft), network.clone(), log.clone(), machine).await;
+        let raft = built.map_err(|fatal| OpenError::State(fatal.to_string()))?;
         pauses.watch(raft.metrics());
         network.fast_quorum.watch(raft.metrics());
         let sleeper = Arc::new(Sleeper::new(group, me, &raft, pauses, hub.config.lease()));

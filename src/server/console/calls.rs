@@ -307,6 +307,7 @@ fn read_json(read: &v1::ReadInfo) -> Value {
         "partition": read.partition, "node": read.node, "role": read.role().as_str_name().trim_start_matches("ROLE_").to_lowercase(),
         "level": read.consistency().as_str_name().trim_start_matches("CONSISTENCY_").to_lowercase(),
         "staleness": staleness, "applied_index": read.applied_index, "session_token": text::hex(&read.session_token),
+        "one_moment": read.one_moment,
     })
 }
 

@@ -148,7 +148,8 @@ impl Leases {
     /// The first of these leases that has ended, or was never granted. While the leases have no quorum, none can end, so
     /// any replica that has a lease confirms it.
     async fn read_first_ended(&self, ids: BTreeSet<u64>, deadline: Instant) -> Result<Option<u64>, Error> {
-        let options = v1::ReadOptions { on_unavailable: v1::OnUnavailable::Degrade as i32, ..Default::default() };
+        let on_unavailable = v1::OnUnavailable::Degrade as i32;
+        let options = v1::ReadOptions { on_unavailable, separate_moments: true, ..Default::default() };
         let ids = Vec::from_iter(ids);
         for ids in ids.chunks(query::BATCH_ITEMS_MAX) {
             let (keyspace, keys) = (LEASES_KEYSPACE.to_owned(), ids.iter().copied().map(key_of).collect());

@@ -5,7 +5,7 @@
 //! | a read that is | waits for the transactions that write its rows and |
 //! |---|---|
 //! | linearizable, or by the lease | are open at all. So its rows are exactly those of the partition time that it states |
-//! | bounded, or in a session | were open when it first looked |
+//! | bounded, in a session, or that looks for a time | were open when it first looked |
 //! | at a time | can commit at that time or before |
 //! | eventual | none |
 
@@ -86,6 +86,12 @@ impl ReadLocks<'_> {
             return Ok(());
         }
         store.writer(keys, self.until(store)).map_or(Ok(()), |lock| Err(NoRows::Locked(Box::new(lock))))
+    }
+
+    /// Waits only for the transactions that are open at the first look. Afterwards, the time of the partition is above their
+    /// commits.
+    pub(crate) const fn await_only_open(&mut self) {
+        self.awaited = Awaited::Open(None);
     }
 
     /// Turns to the next read of a bundle. That one has not waited yet, so it holds back no transaction.

@@ -136,6 +136,8 @@ impl<'a> RangeRead<'a> {
         let PackedPage { past: PastPage { page, at, listed }, rows: packed_rows, skipped, read_at } = packed;
         let covered = Some(convert::covered_to_pb(&page.covered, page.covered_tokens));
         let looked_bytes = page.examined * ROW_LOOKED_BYTES;
+        // For the libraries that name a partition. A router decides by itself.
+        read.one_moment = matches!(read.consistency(), v1::Consistency::Linearizable | v1::Consistency::Lease);
         let Some(scan) = self.scan else {
             call.partition.counters().read(&self.spec.span.start, looked_bytes);
             return Answer::Count(v1::CountReply { count: page.count, reads: vec![read], covered });

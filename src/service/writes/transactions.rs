@@ -4,17 +4,19 @@
 use crate::{
     convert::{self, Rules},
     executor::Call,
-    read_point::Freshness,
+    read_point::{Freshness, as_error_of_read},
     reads::locks::ReadLocks,
 };
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use meridian_base::{
     error::{Error, Reason},
+    feature::Level,
     key::Tokens,
 };
 use meridian_client::query;
 use meridian_kv as kv;
+use meridian_node::{hold_for_read, release_for_read};
 use meridian_proto::{
     op::{self, Answer, Op},
     v1,
@@ -95,21 +97,45 @@ impl Call<'_> {
                 self.checks_to_verify(verify.request)
             };
             let all: Vec<_> = requests.into_iter().map(checks_of).collect();
-            let point = match self.wait_until_fresh(options).await {
-                Ok(point) => point,
+            let ready = async {
+                let is_held = self.change_hold(options.as_ref()).await?;
+                Ok::<_, Error>((self.wait_until_fresh(options).await?, is_held))
+            };
+            let (point, is_held) = match ready.await {
+                Ok(ready) => ready,
                 Err(error) => return all.into_iter().map(|checks| checks.and_then(|_| Err(error.clone()))).collect(),
             };
             let mut locks = self.read_locks(&point, all.len() == 1);
             let mut answers = Vec::with_capacity(all.len());
             for checks in all {
                 locks.next_read();
-                answers.push(match checks {
-                    Ok(checks) => self.evaluate(&checks, &point, &mut locks).await.map(Box::new).map(Answer::Verify),
+                if is_held {
+                    locks.await_only_open();
+                }
+                let mut reply = match checks {
+                    Ok(checks) => self.evaluate(&checks, &point, &mut locks).await,
                     Err(error) => Err(error),
-                });
+                };
+                reply.iter_mut().flat_map(|reply| &mut reply.reads).for_each(|read| read.is_reserved = is_held);
+                answers.push(reply.map(Box::new).map(Answer::Verify));
             }
             answers
         })
+    }
+
+    /// Takes or releases the hold that `ReadOptions.hold_for` names. Returns whether it names one.
+    async fn change_hold(&self, options: Option<&v1::ReadOptions>) -> Result<bool, Error> {
+        let Some(options) = options.filter(|options| options.hold_for != 0 && options.at == 0) else {
+            return Ok(false);
+        };
+        self.node.feature_level().require(Level::THIRD, "reading at a time")?;
+
+        let owner = Some(options.hold_for).filter(|owner| *owner != op::SHORT_HOLD);
+        let changed = match options.release {
+            true => release_for_read(self.node, &self.partition, options.hold_for),
+            false => Box::pin(hold_for_read(self.node, &self.partition, owner, self.deadline)).await,
+        };
+        changed.map(|()| true).map_err(|error| as_error_of_read(self.node, &self.partition, error))
     }
 
     /// Checks what a transaction without writes has read in this partition.

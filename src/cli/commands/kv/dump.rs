@@ -161,7 +161,10 @@ async fn dump_rows(
         options: Some(options.consistency.read_options()),
         ..Default::default()
     };
-    args.past.apply(request.options.get_or_insert_default(), remote, options).await?;
+    // Pages of separate moments make no consistent file anyway.
+    let read = request.options.get_or_insert_default();
+    read.separate_moments = true;
+    args.past.apply(read);
     let patience = Patience::of(args.patience, options);
     let (mut rows, mut lost_ends) = (0, LostEnds::default());
     let is_store = is_etcd_store(&options.keyspace);

@@ -320,10 +320,11 @@ async fn get(
 ) -> Result<(), Failure> {
     let key = args.key.bytes(keys)?;
     let mut read = args.read.read_options(&options.consistency)?;
-    args.past.apply(&mut read, remote, options).await?;
+    args.past.apply(&mut read);
     read.confirm_absent = args.no_confirm_absent.then_some(false);
     let request = v1::GetRequest { keyspace: options.keyspace.clone(), key: key.clone(), options: Some(read) };
-    let reply = remote.get(request).await?;
+    let mut reply = remote.get(request).await?;
+    args.past.label(&mut reply.read);
     let row = reply.row.clone().filter(|_| reply.found);
     match (output.format, &row) {
         (_, Some(row)) if args.raw => output.raw(&row.value)?,

@@ -10,7 +10,7 @@ use crate::{
         Output, print_message,
         views::{ReadView, RowView},
     },
-    past::PastArgs,
+    past::{MomentArgs, PastArgs},
     remote::Remote,
     row_end::{LostEnds, RowEnd},
     text::{CELL_CHARS_MAX, KeyText, cell_within, to_tsv},
@@ -139,6 +139,8 @@ pub struct Scan {
     #[arg(long)]
     explain: bool,
     #[command(flatten)]
+    moments: MomentArgs,
+    #[command(flatten)]
     read: ReadArgs,
     #[command(flatten)]
     past: PastArgs,
@@ -149,6 +151,8 @@ pub struct Scan {
 pub struct Count {
     #[command(flatten)]
     range: RangeArgs,
+    #[command(flatten)]
+    moments: MomentArgs,
     #[command(flatten)]
     read: ReadArgs,
     #[command(flatten)]
@@ -224,7 +228,9 @@ pub async fn scan(
     output: &mut Output,
 ) -> Result<(), Failure> {
     let mut request = args.request(keys, options)?;
-    args.past.apply(request.options.get_or_insert_default(), remote, options).await?;
+    let read = request.options.get_or_insert_default();
+    args.past.apply(read);
+    let mut moments = args.moments.apply(read, args.skip_unavailable);
     let mut missing = Vec::new();
     let mut costs = Costs::default();
     let (mut header, mut lost_ends) = (None, LostEnds::default());
@@ -236,6 +242,7 @@ pub async fn scan(
         lost_ends.add(&page.rows);
         missing.extend(page.missing);
         costs.add(&page.reads);
+        moments.note(&page.reads);
         if args.show_reads {
             for read in &page.reads {
                 print_message(&ReadView::from(read).sentence());
@@ -414,8 +421,13 @@ pub async fn count(
         prefix: Bytes::new(),
         options: Some(args.read.read_options(&options.consistency)?),
     };
-    args.past.apply(request.options.get_or_insert_default(), remote, options).await?;
-    let reply = remote.count(request).await?;
+    let read = request.options.get_or_insert_default();
+    args.past.apply(read);
+    let mut moments = args.moments.apply(read, false);
+
+    let mut reply = remote.count(request).await?;
+    moments.note(&reply.reads);
+    args.past.label(&mut reply.reads);
     match output.format {
         Format::Json => {
             let reads: Vec<ReadView> = reply.reads.iter().map(ReadView::from).collect();

@@ -6,7 +6,7 @@
 //! That partition skips as many rows of an offset as it has. The next partitions are counted, several at a time, until one has
 //! more rows than are left to skip. That one is then the leading edge. A hashed keyspace has no positions, so its keys are read.
 
-use super::{Answered, Cursor, Steps, is_in_session, unpack_rows};
+use super::{Answered, Cursor, Steps, is_in_session, totals::Counted, unpack_rows};
 use crate::{
     progress::range::{Coverage, Part},
     query,
@@ -64,6 +64,11 @@ impl<C: Caller> Router<C> {
         }
         let mut page = match first {
             Some((_, Ok((covered, mut answer)))) if answer.rows.is_empty() && completes(cursor, &covered, &answer) => {
+                // Most scans end here with their only part, which needs no verify.
+                if !cursor.parts.is_empty() {
+                    cursor.note_part(&covered, &answer, true);
+                }
+                cursor.progress.count_returned(returned_rows(&answer).unwrap_or(0));
                 if !cursor.request.packed {
                     unpack_rows(&mut answer)?;
                     answer.packed_rows = Bytes::new();
@@ -103,6 +108,7 @@ impl<C: Caller> Router<C> {
                 return Err(mismatched());
             }
             cursor.progress.add_answer(part.cell, &covered, Vec::new())?;
+            cursor.note_part(&covered, &answer, true);
             reads.extend(answer.reads);
             // A partition that has to read the skipped keys stops early. Counting it would read them twice.
             let asked = query::partition_at(&self.routing().map(), cursor.keyspace.id, &part.edge);
@@ -127,12 +133,12 @@ impl<C: Caller> Router<C> {
         reads: &mut Vec<v1::ReadInfo>,
         deadline: Instant,
     ) -> Result<(), Error> {
-        let v1::ScanRequest { keyspace, options, .. } = cursor.request.clone();
-        let request = &v1::CountRequest { keyspace, options, ..Default::default() };
+        let keyspace = cursor.request.keyspace.clone();
+        let request = &v1::CountRequest { keyspace, options: cursor.options(), ..Default::default() };
         let steps = &Steps::until(deadline);
         let keyspace = cursor.keyspace;
         let count = |span: Span| async move {
-            self.count_parts(keyspace, &span, request, steps).await.map(|(total, _)| (span, total))
+            self.count_parts(keyspace, &span, request, steps).await.map(|counted| (span, counted))
         };
         let mut window = COUNTED_FIRST;
         while let Some(rest) = cursor.progress.rest() {
@@ -142,7 +148,7 @@ impl<C: Caller> Router<C> {
             }
             let mut counts: FuturesOrdered<_> = spans.into_iter().map(count).collect();
             while let Some(counted) = counts.next().await {
-                let (span, total) = match counted {
+                let (span, Counted { total, parts, .. }) = match counted {
                     // The forgotten changes may lie behind the page.
                     Err(error) if error.kind() == ErrorKind::HistoryCompacted => return Ok(()),
                     counted => counted?,
@@ -151,6 +157,9 @@ impl<C: Caller> Router<C> {
                 cursor.request.offset = left;
                 cursor.continue_at(rest.after(&span, cursor.reverse), cursor.request.limit);
                 reads.extend(total.reads);
+                if cursor.needs_parts() {
+                    parts.into_iter().for_each(|part| cursor.parts.add(part));
+                }
             }
             window = (window * COUNTED_FIRST).min(COUNTED_MAX);
         }
@@ -171,18 +180,23 @@ impl<C: Caller> Router<C> {
             packed: false,
             page_rows: query::PAGE_ROWS_MAX,
             page_bytes: 0,
+            options: cursor.options(),
             ..cursor.request.clone()
         };
         let mut keys = self.open_scan(request, deadline).await?;
+        std::mem::swap(&mut keys.parts, &mut cursor.parts);
         let mut last = None;
         while !keys.progress.is_done() {
             let mut page = self.next_page(&mut keys, None, deadline).await?;
             last = page.rows.pop();
             reads.extend(page.reads);
         }
+        std::mem::swap(&mut keys.parts, &mut cursor.parts);
+
         match last.filter(|_| keys.progress.limit() == Some(0)) {
             Some(last) => cursor.continue_at(cursor.whole.after_key(&last.key, cursor.reverse), cursor.request.limit),
-            None => cursor.progress = keys.progress,
+            // The range has ended. The limit of `keys` is not that of the scan.
+            None => cursor.continue_at(cursor.whole.after(&cursor.whole, false), cursor.request.limit),
         }
         Ok(())
     }
@@ -190,7 +204,11 @@ impl<C: Caller> Router<C> {
 
 /// Whether the answer of a partition has all rows that the scan may still return.
 fn completes(cursor: &Cursor, covered: &Coverage, answer: &v1::ScanReply) -> bool {
-    let cost = answer.reads.first().and_then(|read| read.scan);
-    cost.is_some_and(|cost| Some(cost.rows) == cursor.progress.limit())
+    returned_rows(answer).is_some_and(|rows| Some(rows) == cursor.progress.limit())
         || cursor.progress.rest().is_some_and(|rest| covered.span.contains_span(&rest))
+}
+
+/// The number of rows in the answer of a partition, which may be packed.
+fn returned_rows(answer: &v1::ScanReply) -> Option<u64> {
+    Some(answer.reads.first()?.scan?.rows)
 }

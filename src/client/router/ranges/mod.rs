@@ -6,6 +6,7 @@
 mod checks;
 mod first_page;
 mod key_sampler;
+mod page_moment;
 mod read_ahead;
 mod snapshot;
 mod totals;
@@ -15,12 +16,17 @@ pub use read_ahead::ReadAhead;
 pub use totals::Steps;
 
 use super::{
-    KeyspaceInfo, Router, caller::Caller, dispatcher::REFRESH_MAX, mismatched, partition_request::PartitionReply,
+    KeyspaceInfo, Router,
+    caller::Caller,
+    dispatcher::REFRESH_MAX,
+    mismatched,
+    moment::{PartKeys, PartRead, Parts, Promise},
+    partition_request::PartitionReply,
     replicas::is_unavailable,
 };
 use crate::{
     progress::{
-        page_token::{self, Position, Query},
+        page_token::{self, Position, Query, Snapshot},
         range::{Coverage, PageRows, Part, RangeProgress},
     },
     query,
@@ -97,6 +103,14 @@ struct Cursor {
     large_pages: usize,
     /// What [`Caller::page_bytes_max`] has said last.
     allowed_bytes: usize,
+    promise: Promise,
+    /// The answers that a page may have to verify.
+    parts: Parts,
+    /// The keys behind the latest page, if it has parts.
+    beyond: Option<Span>,
+    /// The options that replace those of the request while it is read at a time that the router has chosen.
+    past: Option<v1::ReadOptions>,
+    snapshot: Option<Snapshot>,
 }
 
 impl Cursor {
@@ -121,21 +135,51 @@ impl Cursor {
         self.progress = RangeProgress::new(self.keyspace.layout, rest, self.reverse, limit).grouped(self.grouping());
     }
 
+    /// The same, and forgets the parts.
+    fn restart(&mut self, rest: Span, limit: Option<u64>) {
+        self.continue_at(rest, limit);
+        self.parts = Parts::default();
+        self.beyond = None;
+    }
+
+    /// The options with which partitions are asked.
+    fn options(&self) -> Option<v1::ReadOptions> {
+        self.past.clone().or_else(|| self.request.options.clone())
+    }
+
+    const fn needs_parts(&self) -> bool {
+        self.promise.needs_parts() && self.past.is_none()
+    }
+
+    /// Notes an answer for the moment of its page. `is_alone`: no other question was under way with it.
+    fn note_part(&mut self, covered: &Coverage, answer: &v1::ScanReply, is_alone: bool) {
+        if !self.needs_parts() {
+            return;
+        }
+
+        // A group stands for an unknown number of rows.
+        let read = answer.reads.first();
+        let returned = read.and_then(|read| read.scan).filter(|_| self.request.delimiter.is_empty());
+        let keys = PartKeys::Range(covered.clone(), returned.map(|cost| cost.rows + answer.skipped));
+        self.parts.add(PartRead::new(keys, read, is_alone));
+    }
+
     /// The rows that the limit allows in a page with room for `room`.
     fn rows_wanted(&self, room: usize) -> usize {
         self.progress.limit().map_or(room, |limit| room.min(usize::try_from(limit).unwrap_or(room)))
     }
 
-    /// Completes a page, except for its rows. `left` was left to read before it; only differences and checks need that.
+    /// Completes a page, except for its rows. `left` was left to read before it; only differences, checks and parts need that.
     fn end_page(&mut self, left: Option<Span>, page: &mut PageRows, reply: &mut v1::ScanReply) -> Result<(), Error> {
         self.progress.cancel_questions();
-        if let Some(left) = left.as_ref().filter(|_| self.request.with_checks) {
+        if let Some(left) = left.as_ref().filter(|_| self.request.with_checks || self.needs_parts()) {
             let passed = match (self.progress.rest(), page.rows.last()) {
                 (Some(rest), _) => left.before(&rest, self.reverse),
                 (None, Some(last)) if self.progress.limit() == Some(0) => left.through_key(&last.key, self.reverse),
                 (None, _) => left.clone(),
             };
             reply.checks = self.checks.take(&passed, self.reverse);
+            self.beyond = Some(left.after(&passed, self.reverse));
         }
         if let Some(left) = left.filter(|_| self.request.since.is_some()) {
             self.describe_difference(left, reply)?;
@@ -193,7 +237,7 @@ impl Cursor {
         if let Some(row) = page.rows.last().filter(|_| !self.reverse && planted(Bug::PageRepeatsRow)) {
             rest.start = row.key.clone();
         }
-        page_token::encode(&self.query(), &Position { rest, limit: self.progress.limit() })
+        page_token::encode(&self.query(), &Position { rest, limit: self.progress.limit(), snapshot: self.snapshot })
     }
 
     /// The next part to ask for, with the request, when `asked` parts are under way and the page has room for `room`
@@ -224,7 +268,7 @@ impl Cursor {
 
     /// The request for at most this many rows and bytes of a part.
     fn request_for(&self, part: &Part, rows: usize, bytes: usize) -> Op {
-        Op::Scan(v1::ScanRequest {
+        let mut request = v1::ScanRequest {
             range: Some(query::range_of_span(&part.span)),
             prefix: if self.request.delimiter.is_empty() { Bytes::new() } else { self.request.prefix.clone() },
             packed: true,
@@ -235,7 +279,11 @@ impl Cursor {
             with_checks: self.request.with_checks
                 && self.request.options.as_ref().is_none_or(|options| options.at == 0),
             ..self.request.clone()
-        })
+        };
+        if self.past.is_some() {
+            request.options.clone_from(&self.past);
+        }
+        Op::Scan(request)
     }
 
     /// Learns from the answer of a partition how many partitions to ask ahead.
@@ -277,7 +325,7 @@ impl<C: Caller> Router<C> {
     /// Reads one page.
     pub(super) async fn scan(&self, scan: v1::ScanRequest, deadline: Instant) -> Result<v1::ScanReply, Error> {
         let mut cursor = self.open_scan(scan, deadline).await?;
-        self.first_page(&mut cursor, deadline).await
+        self.read_page(&mut cursor, true, deadline).await
     }
 
     /// Reads all pages, each within `page_deadline`. Rows that were fetched ahead are kept for the next page.
@@ -329,10 +377,7 @@ impl<C: Caller> Router<C> {
         };
 
         cursor.allowed_bytes = self.caller().page_bytes_max();
-        let page = match is_first {
-            true => self.first_page(&mut cursor, deadline).await,
-            false => Box::pin(self.next_page(&mut cursor, None, deadline)).await,
-        };
+        let page = self.read_page(&mut cursor, is_first, deadline).await;
         let Ok(read) = &page else { return Some((page, Pages::End)) };
         cursor.large_pages = if is_large(read) { cursor.large_pages + 1 } else { 0 };
         if cursor.large_pages < LARGE_AFTER_PAGES || !may_read_ahead(&cursor.request, &cursor.keyspace.layout) {
@@ -364,12 +409,14 @@ impl<C: Caller> Router<C> {
             return Err(Error::field("delimiter", "a scan with a delimiter cannot be split: parts would share groups"));
         }
         let token = scan.page_token.clone();
-        let (cursor, map) = (self.open_scan(scan, deadline).await?, self.routing().map());
+        let mut cursor = self.open_scan(scan, deadline).await?;
         let Some(rest) = cursor.progress.rest().filter(|_| cursor.keyspace.layout == Layout::Ordered) else {
             return Ok(vec![token]);
         };
+        let snapshot = Box::pin(self.share_snapshot(&mut cursor, deadline)).await?;
+        let map = self.routing().map();
         let starts = map.overlapping(cursor.keyspace.id, &rest).skip(1).map(|partition| partition.span.start.clone());
-        let token = |rest| page_token::encode(&cursor.query(), &Position { rest, limit: None });
+        let token = |rest| page_token::encode(&cursor.query(), &Position { rest, limit: None, snapshot });
         let mut tokens: Vec<Bytes> =
             query::split_span(&rest, &starts.collect::<Vec<_>>(), parts).into_iter().map(token).collect();
         if cursor.reverse {
@@ -382,6 +429,7 @@ impl<C: Caller> Router<C> {
         let keyspace = self.keyspace(&scan.keyspace, deadline).await?;
         let whole = query::span_of_query(keyspace.kind, scan.range.as_ref(), &scan.prefix)?;
         query::check_scan(&scan)?;
+        let promise = promise_of(&mut scan)?;
         self.wait_for_map_of_session(scan.options.as_ref(), deadline).await?;
         let reverse = scan.order() == v1::Order::Descending;
         let token = std::mem::take(&mut scan.page_token);
@@ -417,11 +465,21 @@ impl<C: Caller> Router<C> {
             checks: OpenChecks::default(),
             large_pages: 0,
             allowed_bytes: self.caller().page_bytes_max(),
+            promise,
+            parts: Parts::default(),
+            beyond: None,
+            past: None,
+            snapshot: None,
             request: scan,
         };
         if !token.is_empty() {
             let position = page_token::decode(&cursor.query(), &token)?;
+            if position.snapshot.is_some() != (promise == Promise::Required) {
+                let message = "the page token belongs to a scan with another choice of `snapshot`";
+                return Err(Error::new(Reason::PageTokenInvalid, message).in_field("page_token"));
+            }
             cursor.continue_at(position.rest, position.limit);
+            position.snapshot.into_iter().for_each(|snapshot| cursor.read_snapshot(snapshot));
         }
         Ok(cursor)
     }
@@ -453,8 +511,10 @@ impl<C: Caller> Router<C> {
         let mut answers = Vec::new();
         let mut details_bytes = 0;
         let is_difference = cursor.request.since.is_some();
-        let left = if is_difference || cursor.request.with_checks { cursor.progress.rest() } else { None };
+        let needs_left = is_difference || cursor.request.with_checks || cursor.needs_parts();
+        let left = if needs_left { cursor.progress.rest() } else { None };
         let mut flight = FuturesUnordered::new();
+        let mut is_alone = true;
         while !cursor.progress.take_rows(&mut page, rows_max, cursor.page_bytes_max()) && !cursor.progress.is_done() {
             let is_long = is_difference && reply.reads.len() >= DIFFERENCE_ANSWERS_MAX * cursor.sharers;
             if cursor.sharers == 1 && details_bytes >= DETAILS_BYTES_MAX || is_long && cursor.progress.rest() != left {
@@ -464,6 +524,7 @@ impl<C: Caller> Router<C> {
             while first.is_none() && flight.len() < cursor.window {
                 let next = cursor.next_part(&map, rows_max - page.rows.len(), flight.len());
                 let Some((part, op)) = next else { break };
+                is_alone = flight.is_empty();
                 flight.push(self.scan_part(cursor.keyspace, part, op, cursor.skips, deadline));
             }
             let answered = if first.is_some() { first.take() } else { flight.next().await };
@@ -472,6 +533,7 @@ impl<C: Caller> Router<C> {
             match result {
                 Ok((covered, mut answer)) => {
                     unpack_rows(&mut answer)?;
+                    cursor.note_part(&covered, &answer, is_alone);
                     cursor.learn_sizes(&map, &part, &covered, &answer);
                     if cursor.request.with_checks {
                         cursor.checks.add(&cursor.request.keyspace, &covered.span, &answer)?;
@@ -556,6 +618,16 @@ fn unpack_rows(answer: &mut v1::ScanReply) -> Result<(), Error> {
         answer.rows = rows::unpack(&answer.packed_rows).map_err(|error| damaged(&error))?;
     }
     Ok(())
+}
+
+/// A transaction verifies its pages itself, and a page with missing partitions is no state of the keyspace.
+fn promise_of(scan: &mut v1::ScanRequest) -> Result<Promise, Error> {
+    let skips = scan.on_partition_failure() == v1::OnPartitionFailure::Skip;
+    match Promise::of(scan.options.as_mut()) {
+        Promise::Required if scan.with_checks => Err(Error::field("options.snapshot", "excludes `with_checks`")),
+        Promise::IfPossible if scan.with_checks || skips => Ok(Promise::Separate),
+        promise => Ok(promise),
+    }
 }
 
 fn is_in_session(options: Option<&v1::ReadOptions>) -> bool {

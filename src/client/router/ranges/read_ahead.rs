@@ -208,6 +208,11 @@ impl<'a> ReadAhead<'a> {
             } else if let Some(mut page) = self.take_page() {
                 reads.append(&mut page.reads);
                 let is_empty = page.rows.is_empty() && page.packed_rows.is_empty() && self.request.since.is_none();
+                if page.next_page_token.is_empty()
+                    && let Some(end) = self.end_of_snapshot()
+                {
+                    let _expires = read(end, false).await;
+                }
                 if !is_empty || page.next_page_token.is_empty() {
                     return Ok(v1::ScanReply { reads, ..page });
                 }
@@ -215,6 +220,14 @@ impl<'a> ReadAhead<'a> {
                 self.receive(arrival)?;
             }
         }
+    }
+
+    /// The request for an empty last page, which releases the history of a snapshot. No lane knows that it is the last one.
+    fn end_of_snapshot(&self) -> Option<v1::ScanRequest> {
+        page_token::snapshot_of(&self.request.page_token).filter(|snapshot| snapshot.owner != 0)?;
+        let nothing = Span::new(self.whole.start.clone(), Some(self.whole.start.clone()));
+        let page_token = page_token::with_rest(&self.request.page_token, &nothing);
+        Some(v1::ScanRequest { page_token, ..self.request.clone() })
     }
 
     const fn page_rows_max(&self) -> u32 {
@@ -314,7 +327,7 @@ impl<'a> ReadAhead<'a> {
             let has_room = self.waiting_bytes < self.reach.bytes_max && in_flight < in_flight_max;
             let may_ask = is_awaited || at < ahead && !lane.has_failed && has_room;
             let Some(left) = lane.left.as_ref().filter(|_| may_ask && !lane.is_asking) else { continue };
-            let page_token = page_token::with_rest(&self.request.page_token, left);
+            let page_token = page_token::with_part(&self.request.page_token, left);
             let page = read(v1::ScanRequest { page_token, ..self.request.clone() }, is_awaited);
             lane.is_asking = true;
             lane.has_failed = false;

@@ -1,13 +1,20 @@
 //! Counts and range deletes: each partition of a range is asked once, and many at the same time.
 
-use super::super::{KeyspaceInfo, Router, attempts::ATTEMPT_FACT, caller::Caller, mismatched, outcome_unknown};
+use super::super::{
+    KeyspaceInfo, Router,
+    attempts::ATTEMPT_FACT,
+    caller::Caller,
+    mismatched,
+    moment::{self, Keys, PartKeys, PartRead, Promise, Reading, Target},
+    outcome_unknown,
+};
 use crate::{
     consistency::ReadLevel,
     progress::range::{Coverage, Part, RangeProgress},
     query,
 };
 use bytes::Bytes;
-use futures_util::{StreamExt as _, stream::FuturesUnordered};
+use futures_util::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use meridian_base::{
     error::{Error, Outcome, Reason},
     feature::Level,
@@ -19,6 +26,7 @@ use meridian_proto::{
     v1,
 };
 use std::{
+    hash::{DefaultHasher, Hash as _, Hasher as _},
     sync::atomic::{AtomicBool, AtomicU64, Ordering},
     time::Duration,
 };
@@ -63,37 +71,95 @@ impl Steps {
     }
 }
 
+/// The sum of the answers to a count.
+pub(super) struct Counted {
+    pub(super) total: v1::CountReply,
+    pub(super) parts: Vec<PartRead>,
+    /// Whether one question was for the whole range.
+    was_asked_whole: bool,
+}
+
+/// A count that can be repeated.
+struct CountReading<'a, C: Caller> {
+    router: &'a Router<C>,
+    keyspace: KeyspaceInfo,
+    whole: Span,
+    request: v1::CountRequest,
+    steps: &'a Steps,
+}
+
+impl<C: Caller> Reading for CountReading<'_, C> {
+    fn target(&self) -> Target {
+        Target::new(self.keyspace, &self.request.keyspace, self.request.options.as_ref())
+    }
+
+    fn deadline(&self) -> Instant {
+        self.steps.deadline()
+    }
+
+    fn fingerprint(&self) -> u64 {
+        let mut hasher = DefaultHasher::new();
+        (self.keyspace.id, &self.whole.start, &self.whole.end).hash(&mut hasher);
+        hasher.finish()
+    }
+
+    fn keys(&self, _: &Map, _: usize) -> Keys {
+        Keys::Range(self.whole.clone())
+    }
+
+    fn read_present(&mut self) -> BoxFuture<'_, Result<(Answer, Vec<PartRead>), Error>> {
+        Box::pin(async move {
+            let counted = self.router.count_parts(self.keyspace, &self.whole, &self.request, self.steps).await?;
+            Ok((Answer::Count(counted.total), counted.parts))
+        })
+    }
+
+    fn read_past(&mut self, options: v1::ReadOptions, _: Keys) -> BoxFuture<'_, Result<Option<Answer>, Error>> {
+        Box::pin(async move {
+            let request = v1::CountRequest { options: Some(options), ..self.request.clone() };
+            let counted = self.router.count_parts(self.keyspace, &self.whole, &request, self.steps).await?;
+            Ok(Some(Answer::Count(counted.total)))
+        })
+    }
+}
+
 impl<C: Caller> Router<C> {
-    /// Counts the rows of a range. If one partition has all of them, the count is of one moment.
-    pub(in crate::router) async fn count(
-        &self,
-        count: v1::CountRequest,
-        steps: &Steps,
-    ) -> Result<v1::CountReply, Error> {
+    /// Counts the rows of a range. If one partition has all of them, the count is of one moment at every level.
+    pub(in crate::router) async fn count(&self, mut count: v1::CountRequest, steps: &Steps) -> Result<Answer, Error> {
         let keyspace = self.keyspace(&count.keyspace, steps.deadline()).await?;
         let whole = query::span_of_query(keyspace.kind, count.range.as_ref(), &count.prefix)?;
         ReadLevel::of(count.options.as_ref())?;
+        let promise = Promise::of(count.options.as_mut());
         self.wait_for_map_of_session(count.options.as_ref(), steps.deadline()).await?;
         let count = v1::CountRequest { prefix: Bytes::new(), ..count };
-        let is_at_a_time = count.options.as_ref().is_some_and(|options| options.at != 0);
+        if promise.needs_parts() {
+            return self
+                .read_one_moment(&mut CountReading { router: self, keyspace, whole, request: count, steps })
+                .await;
+        }
+
+        let is_at_a_time = promise == Promise::AtTime;
         for _ in 0..COUNT_ATTEMPTS_MAX {
-            let (total, was_asked_whole) = self.count_parts(keyspace, &whole, &count, steps).await?;
+            let Counted { total, was_asked_whole, .. } = self.count_parts(keyspace, &whole, &count, steps).await?;
             if is_at_a_time || !is_torn_by_merge(&total.reads, was_asked_whole) {
-                return Ok(total);
+                let mut answer = Answer::Count(total);
+                moment::label(&mut answer, is_at_a_time);
+                return Ok(answer);
             }
         }
         Err(Error::new(Reason::WrongPartition, "the range was split and merged during each count; count again"))
     }
 
-    /// Adds up the answers of the partitions. Also returns whether one question was for the whole range.
+    /// Adds up the answers of the partitions.
     pub(super) async fn count_parts(
         &self,
         keyspace: KeyspaceInfo,
         whole: &Span,
         count: &v1::CountRequest,
         steps: &Steps,
-    ) -> Result<(v1::CountReply, bool), Error> {
+    ) -> Result<Counted, Error> {
         let mut total = v1::CountReply::default();
+        let mut parts = Vec::new();
         let was_asked_whole = &AtomicBool::new(false);
         let ask = |part: Part| async move {
             was_asked_whole.fetch_or(part.span == *whole && part.tokens == Tokens::ALL, Ordering::Relaxed);
@@ -101,18 +167,22 @@ impl<C: Caller> Router<C> {
             let op = Op::Count(v1::CountRequest { range, ..count.clone() });
             let result =
                 self.read_part(keyspace, &part, op, steps.deadline()).await.and_then(|served| match served.result {
-                    Answer::Count(answer) => Ok((query::coverage_of_pb(answer.covered.as_ref())?, answer)),
+                    Answer::Count(answer) => {
+                        let covered = query::coverage_of_pb(answer.covered.as_ref())?;
+                        Ok((covered.clone(), (covered, answer)))
+                    }
                     _ => Err(mismatched()),
                 });
             (part, result)
         };
-        self.ask_all(keyspace, whole.clone(), (steps, false), ask, |answer: v1::CountReply| {
+        self.ask_all(keyspace, whole.clone(), (steps, false), ask, |(covered, answer): (Coverage, v1::CountReply)| {
+            parts.push(PartRead::new(PartKeys::Range(covered, Some(answer.count)), answer.reads.first(), false));
             total.count += answer.count;
             total.reads.extend(answer.reads);
         })
         .await
         .map_err(|(error, _)| error)?;
-        Ok((total, was_asked_whole.load(Ordering::Relaxed)))
+        Ok(Counted { total, parts, was_asked_whole: was_asked_whole.load(Ordering::Relaxed) })
     }
 
     /// Deletes the rows of a range, in each partition separately.

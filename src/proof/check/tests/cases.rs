@@ -416,6 +416,28 @@ fn banks() {
 }
 
 #[test]
+fn a_strong_page_is_one_moment() {
+    let found = |rows: &str, moment: &str, level: &str| {
+        // `b` is written after `a` has ended, so no moment has only `b`.
+        let scan = format!("2 1..20 scan . {{}} -> {{\"kvs\":{rows}{moment}}} {level}");
+        kinds(&check_history("rows", &history(&["0 2..5 write a 1", "0 6..9 write b 2", &scan])))
+    };
+    let one = r#","moment":"one""#;
+    let none: [&str; 0] = [];
+    for rows in ["[]", r#"[["a",1]]"#, r#"[["a",1],["b",2]]"#] {
+        assert_eq!(found(rows, one, ""), none);
+    }
+
+    let torn = r#"[["b",2]]"#;
+    for level in ["", "lease"] {
+        assert!(found(torn, one, level).iter().any(|kind| kind.ends_with(":torn-read")));
+    }
+    assert_eq!(found(torn, one, "eventual"), none);
+    assert_eq!(found(torn, r#","moment":"several""#, ""), none);
+    assert_eq!(found(torn, "", ""), none, "histories of older releases stay valid");
+}
+
+#[test]
 fn counts_of_banks() {
     let found = |result: &str| {
         let count = format!("2 9..10 count . null -> {result}");

@@ -1,0 +1,239 @@
+//! Makes each page of a scan [one moment](crate::router::moment), or all pages together.
+//!
+//! A scan with `ReadOptions.snapshot` first reads a page as usual, which is often its only one. Otherwise it opens a snapshot of its
+//! range, and begins again. Its page tokens carry the time, so any node can continue it. The last page releases the history.
+
+use super::Cursor;
+use crate::{
+    progress::page_token::{self, Position, Snapshot},
+    router::{
+        Router,
+        caller::Caller,
+        mismatched,
+        moment::{self, Keys, PartRead, Promise, Reading, Target},
+    },
+};
+use futures_util::future::BoxFuture;
+use meridian_base::{
+    error::Error,
+    key::{Layout, Span},
+};
+use meridian_placement::Map;
+use meridian_proto::{op::Answer, v1};
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+use tokio::time::Instant;
+
+/// One page, which can be read again from its beginning.
+struct PageReading<'a, C: Caller> {
+    router: &'a Router<C>,
+    cursor: &'a mut Cursor,
+    /// The keys, the limit and the offset that were left before the page.
+    rest: Span,
+    limit: Option<u64>,
+    offset: u64,
+    /// Whether the cursor has fetched nothing ahead.
+    is_first: bool,
+    /// How often the page was begun.
+    reads: u32,
+    deadline: Instant,
+}
+
+impl<'a, C: Caller> PageReading<'a, C> {
+    fn new(router: &'a Router<C>, cursor: &'a mut Cursor, is_first: bool, deadline: Instant) -> Self {
+        let nothing = || Span::new(cursor.whole.start.clone(), Some(cursor.whole.start.clone()));
+        let rest = cursor.progress.rest().unwrap_or_else(nothing);
+        let limit = cursor.progress.limit();
+        let offset = cursor.request.offset;
+        Self { router, cursor, rest, limit, offset, is_first, reads: 0, deadline }
+    }
+
+    /// Moves the cursor back to the beginning of the page. It then reads only `keys`, with these options in place of its own.
+    fn rewind(&mut self, keys: Span, past: Option<v1::ReadOptions>) {
+        self.cursor.restart(keys, self.limit);
+        self.cursor.request.offset = self.offset;
+        self.cursor.past = past;
+        self.is_first = true;
+    }
+
+    /// Moves the cursor behind the page that was chosen, if it has read others.
+    fn finish(self, answer: Answer) -> Result<v1::ScanReply, Error> {
+        let Answer::Scan(page) = answer else { return Err(mismatched()) };
+        let was_rewound = self.reads > 1 || self.cursor.past.take().is_some();
+        if was_rewound && !page.next_page_token.is_empty() {
+            let next = page_token::decode(&self.cursor.query(), &page.next_page_token)?;
+            self.cursor.restart(next.rest, next.limit);
+            self.cursor.request.offset = 0;
+            self.cursor.past = None;
+        }
+        Ok(page)
+    }
+
+    /// Opens a snapshot of all keys that are left, and makes the cursor read it.
+    async fn open_snapshot(&mut self) -> Result<(), Error> {
+        let owner = moment::new_owner();
+        let at = self.router.open_snapshot(self, &Keys::Range(self.rest.clone()), owner).await?;
+        self.rewind(self.rest.clone(), None);
+        self.cursor.read_snapshot(Snapshot { at, owner });
+        Ok(())
+    }
+}
+
+impl<C: Caller> Reading for PageReading<'_, C> {
+    fn target(&self) -> Target {
+        self.cursor.target()
+    }
+
+    fn deadline(&self) -> Instant {
+        self.deadline
+    }
+
+    fn fingerprint(&self) -> u64 {
+        let v1::ScanRequest { page_rows, delimiter, .. } = &self.cursor.request;
+        let mut hasher = DefaultHasher::new();
+        (self.cursor.keyspace.id, &self.rest.start, &self.rest.end).hash(&mut hasher);
+        (self.limit, self.offset, self.cursor.reverse, page_rows, delimiter).hash(&mut hasher);
+        hasher.finish()
+    }
+
+    fn keys(&self, map: &Map, partitions: usize) -> Keys {
+        let Cursor { keyspace, reverse, .. } = *self.cursor;
+        let mut ahead = map.overlapping(keyspace.id, &self.rest);
+        let first_unneeded = match keyspace.layout {
+            Layout::Hashed => None,
+            Layout::Ordered if reverse => ahead.nth_back(partitions),
+            Layout::Ordered => ahead.nth(partitions),
+        };
+        let before = |partition: &Span| self.rest.after(partition, !reverse);
+        Keys::Range(first_unneeded.map_or_else(|| self.rest.clone(), |partition| before(&partition.span)))
+    }
+
+    fn read_present(&mut self) -> BoxFuture<'_, Result<(Answer, Vec<PartRead>), Error>> {
+        Box::pin(async move {
+            if self.reads > 0 {
+                self.rewind(self.rest.clone(), None);
+            }
+            self.reads += 1;
+
+            let page = self.router.read_parts(self.cursor, self.is_first, self.deadline).await?;
+            let beyond = self.cursor.beyond.take();
+            Ok((Answer::Scan(page), self.cursor.parts.take_page(beyond.as_ref())))
+        })
+    }
+
+    fn read_past(&mut self, options: v1::ReadOptions, keys: Keys) -> BoxFuture<'_, Result<Option<Answer>, Error>> {
+        Box::pin(async move {
+            let Keys::Range(held) = keys else { return Err(mismatched()) };
+            self.rewind(held.clone(), Some(options));
+            self.reads += 1;
+            let mut page = self.router.read_parts(self.cursor, true, self.deadline).await?;
+
+            let limit = self.cursor.progress.limit();
+            let Some(held_rest) = page_token::rest_of(&page.next_page_token) else {
+                let is_complete = held == self.rest || limit == Some(0);
+                return Ok(is_complete.then_some(Answer::Scan(page)));
+            };
+
+            // The scan goes on behind the keys that were held.
+            let rest = match self.cursor.reverse {
+                true => Span::new(self.rest.start.clone(), held_rest.end),
+                false => Span::new(held_rest.start, self.rest.end.clone()),
+            };
+            page.next_page_token = page_token::encode(&self.cursor.query(), &Position { rest, limit, snapshot: None });
+            Ok(Some(Answer::Scan(page)))
+        })
+    }
+}
+
+impl Cursor {
+    fn target(&self) -> Target {
+        Target::new(self.keyspace, &self.request.keyspace, self.request.options.as_ref())
+    }
+
+    /// Reads all further pages at the time of a snapshot.
+    pub(super) fn read_snapshot(&mut self, snapshot: Snapshot) {
+        self.past = Some(v1::ReadOptions { at: snapshot.at, ..Default::default() });
+        self.snapshot = Some(snapshot);
+    }
+}
+
+impl<C: Caller> Router<C> {
+    /// Reads the next page of a cursor. If it has no token, the cursor must not be used again.
+    pub(super) async fn read_page(
+        &self,
+        cursor: &mut Cursor,
+        is_first: bool,
+        deadline: Instant,
+    ) -> Result<v1::ScanReply, Error> {
+        let is_one_moment = match cursor.promise {
+            Promise::IfPossible => {
+                let mut reading = PageReading::new(self, cursor, is_first, deadline);
+                let answer = self.read_one_moment(&mut reading).await?;
+                return reading.finish(answer);
+            }
+            Promise::Required => return Box::pin(self.page_of_snapshot(cursor, is_first, deadline)).await,
+            // A replica may answer a difference with newer rows.
+            Promise::AtTime => cursor.request.since.is_none(),
+            Promise::Separate => false,
+        };
+
+        let mut page = Box::pin(self.read_parts(cursor, is_first, deadline)).await?;
+        page.reads.iter_mut().for_each(|read| read.one_moment = is_one_moment);
+        Ok(page)
+    }
+
+    /// Reads a page as the options of the cursor say, whatever its moments are.
+    async fn read_parts(&self, cursor: &mut Cursor, is_first: bool, deadline: Instant) -> Result<v1::ScanReply, Error> {
+        match is_first {
+            true => self.first_page(cursor, deadline).await,
+            false => Box::pin(self.next_page(cursor, None, deadline)).await,
+        }
+    }
+
+    async fn page_of_snapshot(
+        &self,
+        cursor: &mut Cursor,
+        is_first: bool,
+        deadline: Instant,
+    ) -> Result<v1::ScanReply, Error> {
+        if cursor.snapshot.is_none() {
+            let may_skip = cursor.skips;
+            let mut reading = PageReading::new(self, cursor, is_first, deadline);
+            if !may_skip {
+                let (answer, parts) = reading.read_present().await?;
+                if is_last_page(&answer) {
+                    // Read again at a time, the rows may no longer fit into one page.
+                    let answer = self.make_one_moment(&mut reading, answer, parts).await?;
+                    if is_last_page(&answer) {
+                        return reading.finish(answer);
+                    }
+                }
+            }
+            reading.open_snapshot().await?;
+        }
+
+        let Snapshot { at, owner } = cursor.snapshot.ok_or_else(mismatched)?;
+        let mut answer = Answer::Scan(self.read_parts(cursor, is_first, deadline).await?);
+        let target = cursor.target();
+        moment::label_as_present(&mut answer, target.level, at);
+        if is_last_page(&answer) {
+            self.release_history(&target, &Keys::Range(cursor.whole.clone()), owner).await;
+        }
+        if let Answer::Scan(page) = answer { Ok(page) } else { Err(mismatched()) }
+    }
+
+    /// Opens the snapshot of a scan that is divided into parts, unless it has one. No part may release it.
+    pub(super) async fn share_snapshot(
+        &self,
+        cursor: &mut Cursor,
+        deadline: Instant,
+    ) -> Result<Option<Snapshot>, Error> {
+        if cursor.promise == Promise::Required && cursor.snapshot.is_none() {
+            PageReading::new(self, cursor, true, deadline).open_snapshot().await?;
+        }
+        Ok(cursor.snapshot.map(Snapshot::shared))
+    }
+}
+
+fn is_last_page(answer: &Answer) -> bool {
+    matches!(answer, Answer::Scan(page) if page.next_page_token.is_empty())
+}
