@@ -87,7 +87,20 @@ func At(version uint64) ReadOption {
 	return readOption(func(r *reading) { r.options.At = max(version, 1) })
 }
 
+// Snapshot makes a whole scan, count or GetMany show one moment, or fail. A scan must end within five minutes. The read
+// sees every write that was acknowledged before, at any level.
+func Snapshot() ReadOption {
+	return readOption(func(r *reading) { r.options.Snapshot = true })
+}
+
+// SeparateMoments reads each partition at a moment of its own. That saves a round trip, but the result can miss a row
+// that moves, or have it twice.
+func SeparateMoments() ReadOption {
+	return readOption(func(r *reading) { r.options.SeparateMoments = true })
+}
+
 // OnRead calls a function for each replica that has served the read, with the level and the staleness of its answer.
+// OneMoment says whether the whole page, count or GetMany shows one moment.
 func OnRead(report func(*pb.ReadInfo)) ReadOption {
 	return readOption(func(r *reading) { r.report = report })
 }
@@ -108,6 +121,8 @@ type reading struct {
 	report  func(*pb.ReadInfo)
 	// The partition that the last request has named, or nil.
 	named *part
+	// The result is put together from several answers.
+	isPieced bool
 }
 
 func (k Keyspace) reading(options []ReadOption) *reading {
@@ -140,8 +155,26 @@ func (r *reading) isEventual() bool {
 	return r.options.Consistency == pb.Consistency_CONSISTENCY_EVENTUAL
 }
 
+// needsOneAnswer reports whether a node must read all partitions, because only it can make them one moment.
+func (r *reading) needsOneAnswer() bool {
+	return r.options.Consistency <= pb.Consistency_CONSISTENCY_LEASE && !r.options.SeparateMoments
+}
+
+func (r *reading) needsSnapshot() bool { return r.options.Snapshot && r.options.At == 0 }
+
+// checkSnapshot refuses the answer of a node that has ignored [Snapshot].
+func (r *reading) checkSnapshot(infos ...*pb.ReadInfo) *Error {
+	if r.needsSnapshot() && len(infos) > 0 && !infos[0].GetOneMoment() {
+		return &Error{Kind: ErrVersionMismatch, Message: "a read with a snapshot needs nodes of release 0.8 or later"}
+	}
+	return nil
+}
+
 func (r *reading) observe(infos ...*pb.ReadInfo) {
 	for _, info := range infos {
+		if r.isPieced && r.options.At == 0 && !r.options.Snapshot {
+			info.OneMoment = false
+		}
 		if r.named != nil {
 			info.SessionToken = r.named.completeToken(info)
 		}
@@ -242,7 +275,8 @@ func (g *getter) isUnconfirmed() bool {
 	return !g.answer.Found && g.request.Route != nil && g.isEventual() && g.info.Role != pb.Role_ROLE_LEADER
 }
 
-// GetMany reads rows, each at a moment of its own. It returns them in the order of the keys, with nil for an absent one.
+// GetMany returns rows in the order of the keys, with nil for an absent one. A linearizable or lease read shows one
+// moment if it fits into one answer: 1,000 keys and 4 MiB.
 func (k Keyspace) GetMany(ctx context.Context, keys []string, options ...ReadOption) ([]*Row, error) {
 	c := k.begin(ctx, "getMany")
 	replies, err := k.getMany(c, keys, k.reading(options))
@@ -261,10 +295,17 @@ func (k Keyspace) getMany(c call, keys []string, r *reading) ([]*pb.GetReply, *E
 	for index := range missing {
 		missing[index] = index
 	}
+	r.isPieced = len(keys) > keysMax
 	for len(missing) > 0 {
-		asked := missing[:min(len(missing), keysMax)]
+		// A snapshot takes one request, which the node refuses if it is too large.
+		asked := missing
+		if !r.needsSnapshot() {
+			asked = missing[:min(len(missing), keysMax)]
+		}
 		missing = missing[len(asked):]
-		get := &pb.BatchGetRequest{Keyspace: k.name, Options: &r.options, Partial: true}
+
+		r.options.SeparateMoments = r.options.SeparateMoments || r.isPieced
+		get := &pb.BatchGetRequest{Keyspace: k.name, Options: &r.options, Partial: !r.needsSnapshot()}
 		for _, index := range asked {
 			get.Keys = append(get.Keys, []byte(keys[index]))
 		}
@@ -274,11 +315,16 @@ func (k Keyspace) getMany(c call, keys []string, r *reading) ([]*pb.GetReply, *E
 		if err != nil {
 			return nil, err
 		}
+
+		r.isPieced = r.isPieced || len(reply.GetBatchGet().GetUnanswered()) > 0
 		for at, item := range reply.GetBatchGet().GetItems() {
 			if item.Read == nil {
 				// It did not fit into the answer.
 				missing = append(missing, asked[at])
 				continue
+			}
+			if err := r.checkSnapshot(item.Read); err != nil {
+				return nil, err
 			}
 			if at == 0 {
 				way.confirmRead(nil, item.Read)

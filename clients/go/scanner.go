@@ -16,8 +16,9 @@ const (
 
 // scanner reads the pages of one scan. It has all their messages, so that they take no allocation if it is reused.
 //
-// A short scan names the partition of its first row, as a get does. Such an answer has no page token. If it is incomplete,
-// the scanner narrows the request to the rest of the range, and sends it to the node that has those rows.
+// A short scan names the partition of its first row, as a get does. Such an answer has no page token. If it is incomplete
+// at a strong level, the scanner drops it and lets a node read all partitions at one moment. At a weak level, it narrows the
+// request to the rest of the range, and sends it to the node that has those rows.
 type scanner struct {
 	scanState
 	page scanPage
@@ -96,14 +97,29 @@ func (s *scanner) nextPage(c call) *Error {
 	if err != nil {
 		return err
 	}
+	if err := s.checkSnapshot(s.page.reads...); err != nil {
+		return err
+	}
+
+	rest, err := s.unanswered()
+	if err != nil {
+		return err
+	}
+	if rest != nil && s.needsOneAnswer() {
+		s.routedPages = routedPagesMax
+		return s.nextPage(c)
+	}
+
 	s.acceptPage()
-	if s.request.Route != nil && s.page.rowCount < *s.scan.Limit {
-		return s.narrow()
+	if rest != nil {
+		s.narrow(rest)
 	}
 	return nil
 }
 
 func (s *scanner) acceptPage() {
+	isCutShort := len(s.page.nextToken) > 0 && s.page.rowCount < uint64(s.scan.PageRows)
+	s.isPieced = s.isPieced || isCutShort
 	s.observe(s.page.reads...)
 	s.scan.PageToken = s.page.nextToken
 	s.hasMore = len(s.scan.PageToken) > 0
@@ -118,31 +134,40 @@ func (s *scanner) isShort() bool {
 	return isPlain && scan.Limit != nil && *scan.Limit <= shortScanRows && s.routedPages < routedPagesMax
 }
 
-// narrow takes the part that one partition has answered out of the request. The replica has checked that it owns the near
-// end of the range.
-func (s *scanner) narrow() *Error {
+// unanswered returns the keys that a named partition has left for others, or nil. The replica has checked that it owns
+// the near end of the range.
+func (s *scanner) unanswered() (*pb.KeyRange, *Error) {
+	if s.request.Route == nil || s.page.rowCount >= *s.scan.Limit {
+		return nil, nil
+	}
 	var covered pb.Covered
 	if err := covered.UnmarshalVT(s.page.covered); err != nil {
-		return damaged(err)
+		return nil, damaged(err)
 	}
-	rest := &pb.KeyRange{Lower: s.scan.Range.Lower, Upper: s.scan.Range.Upper}
-	if s.isReverse() {
-		s.hasMore = !reachesLower(&covered, rest.Lower)
-		rest.Upper = &pb.Bound{Key: covered.Range.GetLower().GetKey()}
-	} else {
-		s.hasMore = !reachesUpper(&covered, rest.Upper)
-		rest.Lower = &pb.Bound{Key: covered.Range.GetUpper().GetKey(), Inclusive: true}
+
+	asked := s.scan.Range
+	switch {
+	case s.isReverse() && !reachesLower(&covered, asked.Lower):
+		return &pb.KeyRange{Lower: asked.Lower, Upper: &pb.Bound{Key: covered.Range.GetLower().GetKey()}}, nil
+	case !s.isReverse() && !reachesUpper(&covered, asked.Upper):
+		return &pb.KeyRange{Lower: &pb.Bound{Key: covered.Range.GetUpper().GetKey(), Inclusive: true}, Upper: asked.Upper}, nil
 	}
+	return nil, nil
+}
+
+// narrow takes the part that one partition has answered out of the request.
+func (s *scanner) narrow(rest *pb.KeyRange) {
+	s.hasMore = true
 	s.scan.Range = rest
 	s.scan.Limit = new(*s.scan.Limit - s.page.rowCount)
 	s.scan.Offset -= s.page.skipped
 	s.routedPages++
-	return nil
 }
 
 // mayNameRange is mayNamePartition for a range. A replica would refuse neither inverted bounds nor wrong integers.
 func (r *reading) mayNameRange(way route, keys *pb.KeyRange) bool {
-	return r.mayNamePartition(way) && way.part.table.hasOrderedBytes && !isBeyond(keys.Lower.GetKey(), keys.Upper)
+	return !r.options.Snapshot && r.mayNamePartition(way) && way.part.table.hasOrderedBytes &&
+		!isBeyond(keys.Lower.GetKey(), keys.Upper)
 }
 
 // hasAll reports whether a range lies in this partition.

@@ -23,8 +23,8 @@ func (c *call) checkScan(keys Range) *Error {
 	return c.requireLevel(offsetLevel, "a scan with an offset or a delimiter")
 }
 
-// Scan returns the rows of a range in the order of their keys. It fetches them in pages, each at a moment of its own
-// unless you pass [At]. A long scan reads up to 8 MiB ahead. It ends after an error.
+// Scan returns the rows of a range in the order of their keys. It fetches them in pages. At a strong level, each page
+// shows one moment, and with [Snapshot] all show the same one. A long scan reads up to 8 MiB ahead. It ends after an error.
 //
 // You may keep and change values. A value keeps up to 8 KiB of its neighbours in memory, so copy it if you keep only few.
 func (k Keyspace) Scan(ctx context.Context, keys Range, options ...ReadOption) iter.Seq2[Row, error] {
@@ -86,6 +86,7 @@ func (k Keyspace) page(c call, keys Range, size int, cursor string, options []Re
 	s := k.newScanner(keys, options)
 	defer s.release()
 	s.scan.PageToken = token
+	s.isPieced = size > pageRowsMax
 	var rows []Row
 	add := func(row Row) bool {
 		rows = append(rows, row)
@@ -103,7 +104,7 @@ func (k Keyspace) page(c call, keys Range, size int, cursor string, options []Re
 	return Page{rows, hex.EncodeToString(s.scan.PageToken)}, nil
 }
 
-// Count returns the number of rows in a range.
+// Count returns the number of rows in a range. A linearizable or lease count shows one moment.
 func (k Keyspace) Count(ctx context.Context, keys Range, options ...ReadOption) (uint64, error) {
 	c := k.begin(ctx, "count")
 	if err := keys.check(k.client, forKeys); err != nil {
@@ -131,8 +132,14 @@ func (k Keyspace) count(c call, keys *pb.KeyRange, r *reading) (uint64, *Error) 
 		err = r.send(c, way, request, into(reply))
 	}
 	way.confirmRead(err, reply.GetCount().GetReads()...)
+	if err == nil {
+		err = r.checkSnapshot(reply.GetCount().GetReads()...)
+	}
+	if err != nil {
+		return 0, err
+	}
 	r.observe(reply.GetCount().GetReads()...)
-	return reply.GetCount().GetCount(), err
+	return reply.GetCount().GetCount(), nil
 }
 
 // DeleteRange removes the rows of a range, and returns their number. It is atomic in each partition, but not across

@@ -320,6 +320,9 @@ func (t *Txn) fetchRows(k Keyspace, keys []string) *Error {
 		}
 		return err
 	}
+
+	// The transaction verifies its reads by itself.
+	g.options.SeparateMoments = true
 	replies, err := k.getMany(t.shared.call, keys, &g.reading)
 	for index, reply := range replies {
 		t.addRow(place{k.name, keys[index]}, reply)

@@ -225,6 +225,38 @@ macro_rules! read_with {
 }
 pub(crate) use read_with;
 
+/// What reads of many rows can be told. In Python a tuple: [`ReadOptions`], snapshot, separate moments.
+pub(crate) struct ReadManyOptions {
+    pub(crate) read: ReadOptions,
+    pub(crate) snapshot: bool,
+    pub(crate) separate_moments: bool,
+}
+
+impl FromPyObject<'_, '_> for ReadManyOptions {
+    type Error = PyErr;
+
+    fn extract(options: Borrowed<'_, '_, PyAny>) -> PyResult<Self> {
+        let (read, snapshot, separate_moments) = options.extract()?;
+        Ok(Self { read, snapshot, separate_moments })
+    }
+}
+
+/// Applies [`ReadManyOptions`] to an operation, except the deadline.
+macro_rules! read_many_with {
+    ($operation:expr, $options:expr) => {{
+        let options = $options;
+        let mut operation = $crate::arguments::read_with!($operation, &options.read);
+        if options.snapshot {
+            operation = operation.snapshot();
+        }
+        if options.separate_moments {
+            operation = operation.separate_moments();
+        }
+        operation
+    }};
+}
+pub(crate) use read_many_with;
+
 /// What all writes can be told. In Python a tuple: session, deadline.
 pub(crate) struct WriteOptions {
     pub(crate) session: Option<client::Session>,

@@ -5,7 +5,7 @@
 
 use crate::{
     arguments::{
-        Condition, Expiry, KeyKind, Range, ReadOptions, Seconds, WriteOptions, is_single, read_with, to_bytes,
+        Condition, Expiry, KeyKind, Range, ReadManyOptions, ReadOptions, Seconds, WriteOptions, is_single, read_many_with, read_with, to_bytes,
         write_with,
     },
     client::{Call, Core},
@@ -109,29 +109,29 @@ impl Rows {
         })
     }
 
-    fn get_many(&self, py: Python<'_>, keys: &Bound<'_, PyAny>, options: ReadOptions) -> PyResult<Py<PyAny>> {
+    fn get_many(&self, py: Python<'_>, keys: &Bound<'_, PyAny>, options: ReadManyOptions) -> PyResult<Py<PyAny>> {
         let open = self.opener();
         let kind = self.kind;
         let keys = self.keys(keys)?;
-        self.core.get().run(py, Call::read(options.deadline), move |client, deadline| async move {
-            let rows = read_with!(open(&client)?.get_many(keys), options).deadline(deadline.left()).await?;
+        self.core.get().run(py, Call::read(options.read.deadline), move |client, deadline| async move {
+            let rows = read_many_with!(open(&client)?.get_many(keys), options).deadline(deadline.left()).await?;
             Ok(rows.into_iter().map(|row| row.map(|row| ReadRow(kind, row))).collect::<Vec<_>>())
         })
     }
 
     /// The page tokens of the parts of a scan.
-    fn split(&self, py: Python<'_>, scan: ScanOptions<'_>, options: ReadOptions, parts: usize) -> PyResult<Py<PyAny>> {
-        let call = Call::read(options.deadline);
+    fn split(&self, py: Python<'_>, scan: ScanOptions<'_>, options: ReadManyOptions, parts: usize) -> PyResult<Py<PyAny>> {
+        let call = Call::read(options.read.deadline);
         let (open, scan) = (self.opener(), scan::prepare(self.kind, scan, options)?);
         self.core.get().run(py, call, move |client, deadline| async move {
             scan(&open(&client)?).deadline(deadline.left()).tokens_of_parts(parts).await
         })
     }
 
-    fn count(&self, py: Python<'_>, range: Range<'_>, options: ReadOptions) -> PyResult<Py<PyAny>> {
+    fn count(&self, py: Python<'_>, range: Range<'_>, options: ReadManyOptions) -> PyResult<Py<PyAny>> {
         let (open, range) = (self.opener(), self.kind.range(&range)?);
-        self.core.get().run(py, Call::read(options.deadline), move |client, deadline| async move {
-            read_with!(open(&client)?.count(range), options).deadline(deadline.left()).await
+        self.core.get().run(py, Call::read(options.read.deadline), move |client, deadline| async move {
+            read_many_with!(open(&client)?.count(range), options).deadline(deadline.left()).await
         })
     }
 
@@ -140,13 +140,13 @@ impl Rows {
         py: Python<'_>,
         prefix: &Bound<'_, PyAny>,
         range: Range<'_>,
-        options: ReadOptions,
+        options: ReadManyOptions,
     ) -> PyResult<Py<PyAny>> {
         let open = self.opener();
         let prefix = self.kind.prefix(prefix)?;
         let range = self.kind.range(&range)?;
-        self.core.get().run(py, Call::read(options.deadline), move |client, deadline| async move {
-            read_with!(open(&client)?.count(range).prefix(prefix), options).deadline(deadline.left()).await
+        self.core.get().run(py, Call::read(options.read.deadline), move |client, deadline| async move {
+            read_many_with!(open(&client)?.count(range).prefix(prefix), options).deadline(deadline.left()).await
         })
     }
 
@@ -265,8 +265,8 @@ impl Rows {
     }
 
     /// Reads all rows of a range at once.
-    fn scan(&self, py: Python<'_>, scan: ScanOptions<'_>, options: ReadOptions) -> PyResult<Py<PyAny>> {
-        let call = Call::read(options.deadline);
+    fn scan(&self, py: Python<'_>, scan: ScanOptions<'_>, options: ReadManyOptions) -> PyResult<Py<PyAny>> {
+        let call = Call::read(options.read.deadline);
         let (open, kind, begin) = (self.opener(), self.kind, scan::prepare(self.kind, scan, options)?);
         self.core.get().run(py, call, move |client, deadline| async move {
             Ok(ReadRows(kind, scan::all(begin(&open(&client)?), deadline).await?))
@@ -274,8 +274,8 @@ impl Rows {
     }
 
     /// Begins to read a range page by page.
-    fn pages(&self, scan: ScanOptions<'_>, options: ReadOptions) -> PyResult<Pages> {
-        let deadline = options.deadline;
+    fn pages(&self, scan: ScanOptions<'_>, options: ReadManyOptions) -> PyResult<Pages> {
+        let deadline = options.read.deadline;
         let (open, begin) = (self.opener(), scan::prepare(self.kind, scan, options)?);
         Ok(Pages::new(self.core.get().handle()?, self.kind, deadline, move |client| {
             open(client).map(|rows| begin(&rows))

@@ -1,7 +1,7 @@
 //! Scans, and the pages that they fetch one after the other.
 
 use crate::{
-    arguments::{KeyKind, Range, ReadOptions, read_with, to_bytes, to_prefix},
+    arguments::{KeyKind, Range, ReadManyOptions, read_many_with, to_bytes, to_prefix},
     client::{Call, Deadline, Handle},
     errors,
     output::ReadPage,
@@ -32,7 +32,7 @@ pub(crate) type ScanOptions<'py> = (
 pub(crate) fn prepare(
     kind: KeyKind,
     scan: ScanOptions<'_>,
-    options: ReadOptions,
+    options: ReadManyOptions,
 ) -> PyResult<impl FnOnce(&Keyspace) -> Scan<RawKeys> + Send + use<>> {
     let (range, prefix, reverse, limit, keys_only, page_rows, page_token, skip_unavailable, offset, delimiter) = scan;
     let range = kind.range(&range)?;
@@ -44,8 +44,8 @@ pub(crate) fn prepare(
     Ok(move |rows: &Keyspace| {
         let scan = rows.scan(range).prefix(prefix.unwrap_or_default());
         let scan = scan.offset(offset).delimiter(delimiter.unwrap_or_default());
-        let mut scan = read_with!(scan, &options);
-        if let Some(deadline) = options.deadline {
+        let mut scan = read_many_with!(scan, &options);
+        if let Some(deadline) = options.read.deadline {
             scan = scan.deadline(deadline);
         }
         if reverse {

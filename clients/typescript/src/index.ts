@@ -18,7 +18,7 @@ export { type ClientOptions, Client, connect } from './client.js';
 export type { SecurityOptions } from './connection/security.js';
 export { MeridianError, type Outcome } from './errors.js';
 export type { CallEnd, CallObserver, CallStart, ConnectionEvent, Hooks } from './hooks.js';
-export { Float, Int, type Part, type PartType, type Parts, key, parts } from './keys.js';
+export { Float, Int, type Part, type PartType, type Parts, endOf, key, parts } from './keys.js';
 export { Keyspace } from './keyspace.js';
 export { Lease } from './lease.js';
 export { Lock, type LockOptions } from './lock.js';

@@ -1,4 +1,4 @@
-import { type Bytes, bytesOf } from './options.js';
+import { type Bytes, bytesOf, hasLoneSurrogate } from './options.js';
 
 const SIGN = 1n << 63n;
 const ALL_BITS = (1n << 64n) - 1n;
@@ -31,6 +31,16 @@ export const Float = (float: number): { float: number } => ({ float });
  */
 export const key = (...values: Part[]): string => values.map((value) => `${encode(value)}#`).join('');
 
+/**
+ * A bound above all keys that begin with these parts, and below all higher ones. So the range from `key('score', Int(6))` to
+ * `endOf('score', Int(8))` has the scores 6, 7 and 8.
+ */
+export function endOf(...values: Part[]): string {
+  if (values.length === 0) throw new TypeError('a bound needs at least one part');
+  // `$` follows `#`, and parts have it only in an escaped form.
+  return `${key(...values).slice(0, -1)}$`;
+}
+
 /** The inverse of {@link key}: `parts(row.key, String, String, Int)`. Any other key is a `TypeError`. */
 export function parts<Types extends PartType[]>(whole: Bytes, ...types: Types): Parts<Types> {
   const bytes = bytesOf(whole);
@@ -50,7 +60,7 @@ const complement = (digits: string): string => digits.replace(/\d/g, (digit) => 
 
 function encode(part: Part): string {
   if (typeof part === 'string') {
-    if (/\p{Surrogate}/u.test(part)) throw new TypeError('a text in a key must have no lone surrogate');
+    if (hasLoneSurrogate(part)) throw new TypeError('a text in a key must have no lone surrogate');
     return part.replace(/[^&-\uffff]/g, (low) => `%${Buffer.from(low).toString('hex').toUpperCase()}`);
   }
 

@@ -66,7 +66,10 @@ export class Keyspace {
     return (await this.get(key, options))?.json<T>();
   }
 
-  /** Reads rows, each at a moment of its own. Returns them in the order of the keys. */
+  /**
+   * Returns rows in the order of the keys. A linearizable or lease read shows one moment if it fits into one answer:
+   * 1,000 keys and 4 MiB.
+   */
   async getMany(keys: readonly Key[], options: ReadOptions = {}): Promise<(Row | undefined)[]> {
     check(options, READ);
     const reading = new Reading(this.#calls, this.name, options);
@@ -170,8 +173,9 @@ export class Keyspace {
   }
 
   /**
-   * Returns the rows of a range in the order of their keys. It fetches them in pages, each at a moment of its own
-   * unless you pass `at`. A long scan reads up to about 25 MiB ahead. The timeout is for each page.
+   * Returns the rows of a range in the order of their keys. It fetches them in pages. At a strong level, each page
+   * shows one moment, and with `snapshot` all show the same one. A long scan reads up to about 25 MiB ahead. The timeout is
+   * for each page.
    */
   async *scan(options: ListOptions & ReadOptions = {}): AsyncGenerator<Row, void> {
     check(options, SCAN);
@@ -197,6 +201,7 @@ export class Keyspace {
     const reading = new Reading(this.#calls, this.name, options);
     const request = { ...scanOf(options), pageToken: Buffer.from(options.cursor ?? '', 'hex') };
     const scanner = new Scanner(reading, request);
+    reading.isPieced = options.size > PAGE_ROWS_MAX;
     return this.#calls.run('page', this.name, options, async (plan) => {
       const items: Row[] = [];
       do {
@@ -207,7 +212,7 @@ export class Keyspace {
     });
   }
 
-  /** Returns the number of rows in a range. */
+  /** Returns the number of rows in a range. A linearizable or lease count shows one moment. */
   async count(options: Range & ReadOptions = {}): Promise<number> {
     check(options, { ...RANGE, ...READ });
     const reading = new Reading(this.#calls, this.name, options);

@@ -92,8 +92,12 @@ export function bytesOf(value: Bytes): Buffer {
   return Buffer.from(value);
 }
 
+export const hasLoneSurrogate = (text: string): boolean => /\p{Surrogate}/u.test(text);
+
 export function keyOf(key: Key): Buffer {
   checkValue('a key', key, KEY);
+  // UTF-8 has no form for half of a character. All halves would become U+FFFD, and name the same row.
+  if (typeof key === 'string' && hasLoneSurrogate(key)) throw new TypeError('a key must have no lone surrogate');
   if (typeof key !== 'bigint') return Buffer.from(key);
   const bytes = Buffer.alloc(8);
   bytes.writeBigUInt64BE(key);

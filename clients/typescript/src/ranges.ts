@@ -1,18 +1,6 @@
 import { Order, ScanRequest } from './generated/meridian/v1/kv.js';
 import type { Bound, KeyRange } from './generated/meridian/v1/types.js';
-import {
-  BYTES,
-  type Bytes,
-  COUNT,
-  FLAG,
-  KEY,
-  type Key,
-  OFFSET,
-  type Rules,
-  bytesOf,
-  keyOf,
-  warnOfEmpty,
-} from './options.js';
+import { BYTES, type Bytes, COUNT, FLAG, KEY, type Key, OFFSET, type Rules, keyOf, warnOfEmpty } from './options.js';
 import type { Row } from './reads.js';
 
 /**
@@ -107,7 +95,7 @@ export function rangeOf({ prefix, key, from, after, to, through }: Range): KeyRa
     lower: tighter(first?.key.length ? first : undefined, boundOf(after, false), 1),
     upper: tighter(boundOf(key ?? through, true), boundOf(to, false), -1),
   };
-  return prefix === undefined ? bounds : intersect(bytesOf(prefix), bounds);
+  return prefix === undefined ? bounds : intersect(keyOf(prefix), bounds);
 }
 
 export const contains = ({ lower, upper }: KeyRange, key: Buffer): boolean =>
@@ -121,7 +109,7 @@ export const scanOf = (options: ListOptions): ScanRequest =>
     limit: options.limit === undefined ? undefined : BigInt(options.limit),
     keysOnly: options.keysOnly,
     offset: BigInt(options.offset ?? 0),
-    ...(options.delimiter?.length && { prefix: bytesOf(options.prefix ?? ''), delimiter: bytesOf(options.delimiter) }),
+    ...(options.delimiter?.length && { prefix: keyOf(options.prefix ?? ''), delimiter: keyOf(options.delimiter) }),
   });
 
 export const sorted = (rows: Iterable<Row>): Row[] => [...rows].sort((one, other) => one.key.compare(other.key));

@@ -94,6 +94,8 @@ export interface Served {
   degraded: boolean;
   /** The largest possible age of the answer; undefined if it is not known. */
   stalenessMs: number | undefined;
+  /** Whether the whole page, count or `getMany` shows one moment. */
+  oneMoment: boolean;
 }
 
 /** How a read is served. Without options, it is linearizable: it sees every write that was acknowledged before. */
@@ -111,6 +113,16 @@ export interface ReadOptions extends CallOptions {
   orDegrade?: boolean;
   /** Reads the rows as they were at a version: that of a write, or of {@link Client.snapshot}. */
   at?: bigint;
+  /**
+   * Makes a whole scan, count or `getMany` show one moment, or fail. A scan must end within five minutes. The read sees
+   * every write that was acknowledged before, at any level.
+   */
+  snapshot?: boolean;
+  /**
+   * Reads each partition at a moment of its own. That saves a round trip, but the result can miss a row that moves, or
+   * have it twice.
+   */
+  separateMoments?: boolean;
   /** Called for each replica that has served the read. */
   onRead?: (served: Served) => void;
 }
@@ -125,6 +137,8 @@ export const READ: Rules<ReadOptions> = {
   session: instanceOf(Session),
   orDegrade: FLAG,
   at: VERSION,
+  snapshot: FLAG,
+  separateMoments: FLAG,
   onRead: FUNCTION,
 };
 
@@ -133,6 +147,8 @@ export class Reading {
   readonly options: types.ReadOptions;
   /** Whether any replica can answer without asking another node. */
   readonly #isWeak: boolean;
+  /** Whether the result is put together from several answers. */
+  isPieced = false;
 
   constructor(
     readonly calls: Calls,
@@ -150,7 +166,24 @@ export class Reading {
       onUnavailable: orDegrade ? types.OnUnavailable.ON_UNAVAILABLE_DEGRADE : undefined,
       // In a request, 0 would ask for the present.
       at: at === 0n ? 1n : at,
+      snapshot: given.snapshot,
+      separateMoments: given.separateMoments,
     });
+  }
+
+  /** Whether a node must read all partitions, because only it can make them one moment. */
+  get needsOneAnswer(): boolean {
+    return !this.#isWeak && !this.options.separateMoments;
+  }
+
+  get #needsSnapshot(): boolean {
+    return this.options.snapshot && !this.options.at;
+  }
+
+  /** Refuses the answer of a node that has ignored `snapshot`. */
+  checkSnapshot(info: types.ReadInfo | undefined): void {
+    if (!this.#needsSnapshot || !info || info.oneMoment) return;
+    throw errorOf('VERSION_MISMATCH', 'a read with a snapshot needs nodes of release 0.8 or later');
   }
 
   readonly observe = (info: types.ReadInfo | undefined): void => {
@@ -158,12 +191,14 @@ export class Reading {
     if (!info || !this.given.onRead) return;
     const { node, partition, consistency, degraded, staleness: { none, atMostUs } = {} } = info;
     const stalenessMs = none ? 0 : atMostUs === undefined ? undefined : Number(atMostUs) / 1000;
+    const hasOneTime = this.options.snapshot || this.options.at > 0n;
     this.given.onRead({
       node,
       partition,
       consistency: LEVELS[consistency - 1] ?? 'linearizable',
       degraded,
       stalenessMs,
+      oneMoment: info.oneMoment && (hasOneTime || !this.isPieced),
     });
   };
 
@@ -189,6 +224,7 @@ export class Reading {
   /** The same for a range. A replica would refuse neither inverted bounds nor wrong integers. */
   nameRange(route: Route | undefined, range: types.KeyRange, needsOnePart: boolean): void {
     const table = route?.part?.table;
+    if (this.options.snapshot) return;
     if (!table?.hasOrderedBytes || isBeyond(range.lower?.key ?? NO_BYTES, range.upper)) return;
     if (!needsOnePart || table.isInOnePart(range)) this.#namePartition(route);
   }
@@ -228,11 +264,18 @@ export class Reading {
     const { keyspace, options } = this;
     const replies = new Array<GetReply>(keys.length);
     const missing = [...keys.keys()];
+    // A snapshot takes one request, which the node refuses if it is too large.
+    const partial = !this.#needsSnapshot;
+    this.isPieced = keys.length > KEYS_MAX;
     while (missing.length > 0) {
-      const asked = missing.splice(-KEYS_MAX);
-      const request = { keyspace, options, keys: asked.map((index) => keys[index]!), partial: true };
+      const asked = missing.splice(partial ? -KEYS_MAX : 0);
+      options.separateMoments ||= this.isPieced;
+      const request = { keyspace, options, keys: asked.map((index) => keys[index]!), partial };
       const route = this.route({ keyspace, key: request.keys[0]! });
       const { batchGet } = await this.calls.send(plan, { batchGet: request }, route);
+
+      this.checkSnapshot(batchGet!.items[0]?.read);
+      this.isPieced ||= batchGet!.unanswered.length > 0;
       for (const [at, item] of batchGet!.items.entries()) {
         // An item without `read` did not fit into the answer.
         if (item.read) replies[asked[at]!] = item;
@@ -253,6 +296,7 @@ export class Reading {
       route.fail();
       ({ count } = await this.calls.send(plan, op, route));
     }
+    this.checkSnapshot(count!.reads[0]);
     this.observeRoute(route, count!.reads[0]);
     count!.reads.forEach(this.observe);
     return Number(count!.count);

@@ -26,7 +26,7 @@ unformatted=$(gofmt -d source user shop)
 # The page, as it stands.
 (cd shop && program_of_page go sh | MERIDIAN_SOURCE=$root bash -e && go vet . && go build -o ../page .)
 go -C "$root/clients/go" test -c -o "$PWD/suspension" ./internal/uptime
-go -C "$root/clients/go" test .
+go -C "$root/clients/go" test . ./keys
 
 export GOPRIVATE=$module GIT_ALLOW_PROTOCOL=file
 export GIT_CONFIG_COUNT=1 GIT_CONFIG_KEY_0=url.file://$PWD/source.insteadOf GIT_CONFIG_VALUE_0=https://$module

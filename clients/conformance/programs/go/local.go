@@ -22,6 +22,11 @@ func keyOf(parts [4]string) any {
 	return nil
 }
 
+func endOf(parts [4]string) (string, error) {
+	integer, _ := strconv.ParseInt(parts[1], 10, 64)
+	return keys.EndOf(parts[0], integer)
+}
+
 func partsOf(key string) []string {
 	var first, last string
 	var integer int64

@@ -49,6 +49,7 @@ type request struct {
 	At, IfVersion                                         uint64 `json:",string"`
 	Delta                                                 int64  `json:",string"`
 	IfAbsent, IfPresent, Atomic, Reverse, Ordered, Weaker bool
+	Snapshot, SeparateMoments                             bool
 	Addresses, Numbers                                    []string
 	Keys                                                  []text
 	Steps                                                 []request
@@ -181,6 +182,12 @@ func (r request) readOptions() (options []meridian.ReadOption) {
 	}
 	if r.Weaker {
 		options = append(options, meridian.OrDegrade())
+	}
+	if r.Snapshot {
+		options = append(options, meridian.Snapshot())
+	}
+	if r.SeparateMoments {
+		options = append(options, meridian.SeparateMoments())
 	}
 	return options
 }
@@ -392,6 +399,8 @@ func run(ctx context.Context, r request) (any, error) {
 	switch r.Op {
 	case "key":
 		return keyOf(r.Parts), nil
+	case "endOf":
+		return endOf(r.Parts)
 	case "parts":
 		return partsOf(string(r.Key)), nil
 	case "testCluster":
@@ -417,7 +426,7 @@ func runCall(ctx context.Context, client *meridian.Client, r request) (any, erro
 		row, found, err := rows.Get(ctx, key, append(r.readOptions(), onRead)...)
 		return object{"value": valueOf(row, found), "version": decimal(row.Version), "level": strings.TrimPrefix(level, "consistency_")}, err
 	case "getMany":
-		found, err := rows.GetMany(ctx, stringsOf(r.Keys))
+		found, err := rows.GetMany(ctx, stringsOf(r.Keys), r.readOptions()...)
 		return valuesOf(found), err
 	case "put":
 		return written(rows.Put(ctx, key, r.value(), r.writeOptions()...))
@@ -454,7 +463,7 @@ func runCall(ctx context.Context, client *meridian.Client, r request) (any, erro
 	case "observed":
 		return hooks.take(), nil
 	case "page":
-		page, err := rows.Page(ctx, r.keys(), r.Size, r.Token)
+		page, err := rows.Page(ctx, r.keys(), r.Size, r.Token, r.readOptions()...)
 		return object{"rows": pairs(page.Rows), "token": page.Next}, err
 	case "count":
 		return rows.Count(ctx, r.keys(), r.readOptions()...)

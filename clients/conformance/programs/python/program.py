@@ -82,6 +82,10 @@ def read(r):
     }
 
 
+def read_many(r):
+    return {**read(r), "snapshot": r.get("snapshot", False), "separate_moments": r.get("separateMoments", False)}
+
+
 async def batch(rows, r):
     writes = rows.batch()
     for s in r["steps"]:
@@ -149,7 +153,8 @@ async def transaction(client, rows, r):
 async def page(rows, r):
     found, token = [], bytes.fromhex(r["token"])
     while True:
-        scan = rows.scan_prefix(raw(r["prefix"]), page_rows=r["size"] - len(found), page_token=token, **listing(r))
+        options = {**listing(r), **read_many(r)}
+        scan = rows.scan_prefix(raw(r["prefix"]), page_rows=r["size"] - len(found), page_token=token, **options)
         part = await anext(scan.pages())
         found, token = found + part.rows, part.next
         if not token or len(found) == r["size"]:
@@ -223,6 +228,8 @@ async def run(r):
     match r["op"]:
         case "key":
             return key_of(*r["parts"])
+        case "endOf":
+            return keys.end_of(r["parts"][0], keys.Int(int(r["parts"][1])))
         case "parts":
             return parts_of(raw(r["key"]))
         case "testCluster":
@@ -251,7 +258,7 @@ async def run_call(client, r):
             row, info = await rows.get_with_info(key, **read(r), **call)
             return {"value": value_of(row), "version": str(row.version if row else 0), "level": info.consistency}
         case "getMany":
-            return [value_of(row) for row in await rows.get_many(map(raw, r["keys"]), **call)]
+            return [value_of(row) for row in await rows.get_many(map(raw, r["keys"]), **read_many(r), **call)]
         case "put":
             value, if_absent = raw(r["value"]) * r.get("repeat", 1), r.get("ifAbsent", False)
             flags = {"if_absent": if_absent, "return_previous": r.get("returnPrevious", False)}
@@ -280,13 +287,18 @@ async def run_call(client, r):
                 await numbers.put(int(number), "")
             return [str(row.key) for row in await numbers.scan(1).all()]
         case "scan":
-            scan = rows.scan_prefix(prefix, **listing(r), **read(r), **call)
+            scan = rows.scan_prefix(prefix, **listing(r), **read_many(r), **call)
             found = await scan.all()
             return [[text(row.key), len(row.value)] for row in found] if r.get("sizes") else pairs(found)
         case "page":
             return await page(rows, r)
         case "count":
-            return await rows.count_prefix(prefix, **bounds(r), **read(r), **call)
+            return await rows.count_prefix(prefix, **bounds(r), **read_many(r), **call)
+        case "countText":
+            text = r["parts"][0]
+            return await (
+                rows.count_prefix(text) if r["name"] == "prefix" else rows.count(text, text, include_end=True)
+            )
         case "deleteRange":
             return await rows.delete_prefix(prefix, **call)
         case "createKeyspace":

@@ -65,6 +65,8 @@ struct Request {
     keys_only: bool,
     ordered: bool,
     weaker: bool,
+    snapshot: bool,
+    separate_moments: bool,
     token_callback: bool,
     hashed: bool,
     return_previous: bool,
@@ -146,6 +148,14 @@ fn bound(inclusive: Option<&str>, exclusive: Option<&str>) -> Bound<Bytes> {
     }
 }
 
+/// Applies the options of a request that say at which moments many rows are read.
+macro_rules! with_moments {
+    ($call:expr, $r:expr) => {{
+        let call = if $r.snapshot { $call.snapshot() } else { $call };
+        if $r.separate_moments { call.separate_moments() } else { call }
+    }};
+}
+
 impl Request {
     fn bounds(&self) -> (Bound<Bytes>, Bound<Bytes>) {
         (bound(self.from.as_deref(), self.after.as_deref()), bound(self.through.as_deref(), self.to.as_deref()))
@@ -153,7 +163,7 @@ impl Request {
 
     fn scan_of(&self, rows: &Keyspace) -> Scan<RawKeys> {
         let scan = rows.scan(self.bounds()).prefix(raw(&self.prefix));
-        let scan = scan.offset(self.offset).delimiter(raw(&self.delimiter));
+        let scan = with_moments!(scan, self).offset(self.offset).delimiter(raw(&self.delimiter));
         let scan = maybe(if self.reverse { scan.reverse() } else { scan }, self.limit, |scan, rows| scan.limit(rows));
         if self.keys_only { scan.keys_only() } else { scan }
     }
@@ -350,6 +360,7 @@ async fn scan(rows: &Keyspace, r: &Request) -> Answer {
 
 async fn count(rows: &Keyspace, r: &Request) -> Answer {
     let count = with_options!(rows.count(r.bounds()).prefix(raw(&r.prefix)).consistency(r.consistency()), r);
+    let count = with_moments!(count, r);
     Ok(json!(maybe(count, r.time(), |count, time| count.at(time)).await?))
 }
 
@@ -377,6 +388,7 @@ async fn use_test_cluster(r: &Request) -> std::io::Result<Value> {
 async fn run(r: &Request) -> Answer {
     match r.op.as_str() {
         "key" => Ok(json!(key_of(&r.parts))),
+        "endOf" => Ok(json!(keys::end_of((&r.parts[0], number::<i64>(&r.parts[1])))?)),
         "parts" => Ok(json!(parts_of(&raw(&r.key)))),
         "testCluster" => Ok(use_test_cluster(r).await.expect("the test cluster works")),
         "connect" => connect(r).await,
@@ -426,7 +438,8 @@ async fn run_call(client: Client, r: &Request) -> Answer {
             json!({"value": row.map(|row| text(&row.value)), "version": version, "level": level})
         }
         "getMany" => {
-            let found = with_options!(rows.get_many(r.keys.iter().map(|key| raw(key))), r).await?;
+            let get = with_options!(rows.get_many(r.keys.iter().map(|key| raw(key))), r);
+            let found = with_moments!(get, r).await?;
             found.into_iter().map(|row| row.map(|row| text(&row.value))).collect()
         }
         "put" | "touch" => {

@@ -1,5 +1,5 @@
 // The operations that need no client.
-import { Float, Int, key, parts } from 'meridian-kv';
+import { Float, Int, endOf, key, parts } from 'meridian-kv';
 import { type Cluster, startCluster } from 'meridian-kv/testing';
 
 function unlessRefused<T>(call: () => T): T | null {
@@ -15,6 +15,8 @@ export function keyOf([first, integer, bits, last]: string[]) {
   const [float] = new Float64Array(BigUint64Array.of(BigInt(bits)).buffer);
   return unlessRefused(() => key(first, Int(BigInt(integer)), Float(float), last));
 }
+
+export const boundAfter = ([first, integer]: string[]) => endOf(first, Int(BigInt(integer)));
 
 export function partsOf(whole: Buffer) {
   return unlessRefused(() => {

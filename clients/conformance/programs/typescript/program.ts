@@ -6,10 +6,11 @@ import { createInterface } from 'node:readline';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { type Client, type Keyspace, MeridianError, type Row, Session, type Written, connect } from 'meridian-kv';
 import type { CallOptions, Hooks, Lease, Lock, Mirror, ReadOptions, Transaction, Watch, Write } from 'meridian-kv';
-import { keyOf, partsOf, useTestCluster } from './local.js';
+import { boundAfter, keyOf, partsOf, useTestCluster } from './local.js';
 
 type Texts = 'op' | 'keyspace' | 'name' | 'key' | 'value' | 'prefix' | 'delta';
 type MaybeTexts = 'session' | 'lease' | 'level' | 'token' | 'at' | 'ifVersion' | 'ifValue' | 'client' | 'owner';
+type MomentFlags = 'snapshot' | 'separateMoments';
 type Flags = 'ifAbsent' | 'ifPresent' | 'atomic' | 'reverse' | 'ordered' | 'weaker' | 'previous' | 'returnPrevious';
 type Request = Record<Texts, string> &
   Record<'id' | 'request' | 'size' | 'timeoutMs' | 'ttlMs' | 'busyMs' | 'node', number> &
@@ -17,6 +18,7 @@ type Request = Record<Texts, string> &
   Partial<Record<MaybeTexts | 'tokenFile' | 'caFile' | 'caPem' | 'tlsName' | 'clusterId' | 'traceparent', string>> &
   Partial<Record<'from' | 'after' | 'to' | 'through' | 'delimiter', string>> &
   Partial<Record<'limit' | 'offset' | 'holdAt' | 'repeat' | 'stalenessMs' | 'replicas' | 'partitions', number>> &
+  Partial<Record<MomentFlags, boolean>> &
   Partial<Record<Flags | 'tokenCallback' | 'oneConnection' | 'hashed' | 'sizes' | 'always' | 'caught', boolean>> & {
     steps: Request[];
     splitAt?: string[];
@@ -68,6 +70,8 @@ const readOf = (r: Request): ReadOptions => ({
   maxStalenessMs: r.stalenessMs,
   at: r.at ? BigInt(r.at) : undefined,
   orDegrade: r.weaker,
+  snapshot: r.snapshot,
+  separateMoments: r.separateMoments,
 });
 
 function record(list: object[], entry: object): void {
@@ -182,6 +186,7 @@ async function transaction(client: Client, rows: Keyspace, r: Request, call: Cal
 
 async function run(r: Request, call: CallOptions): Promise<unknown> {
   if (r.op === 'key') return keyOf(r.parts);
+  if (r.op === 'endOf') return boundAfter(r.parts);
   if (r.op === 'parts') return partsOf(bytes(r.key));
   if (r.op === 'testCluster') return useTestCluster(r.name, r.node);
   if (r.op === 'connect') return reconnect(r, call);
@@ -215,8 +220,10 @@ async function run(r: Request, call: CallOptions): Promise<unknown> {
       const row = await rows.get(key, { ...call, ...readOf(r), onRead: (served) => (level = served.consistency) });
       return { value: text(row), version: row?.version ?? 0n, level };
     }
+    case 'countText':
+      return rows.count({ [r.name]: r.parts[0] });
     case 'getMany':
-      return (await rows.getMany(r.keys.map(bytes), call)).map(text);
+      return (await rows.getMany(r.keys.map(bytes), { ...readOf(r), ...call })).map(text);
     case 'put': {
       const value = bytes(r.value.repeat(r.repeat ?? 1));
       const { returnPrevious } = r;
@@ -238,7 +245,7 @@ async function run(r: Request, call: CallOptions): Promise<unknown> {
     case 'scan':
       return scan(rows, r, call);
     case 'page': {
-      const { items, next } = await rows.page({ ...call, ...listOf(r), size: r.size, cursor: r.token });
+      const { items, next } = await rows.page({ ...call, ...listOf(r), ...readOf(r), size: r.size, cursor: r.token });
       return { rows: pairs(items), token: next ?? '' };
     }
     case 'count':

@@ -222,6 +222,36 @@ def keys_from_parts(p):
     assert p("parts", key=p("key", parts=parts)) == parts
 
 
+@row("ranges", "a bound after parts", "keys::end_of | keys.end_of | keys.EndOf | endOf | Keys.endOf")
+def bound_after_parts(p):
+    def key(score, name):
+        return p("key", parts=["score", str(score), "0", name])
+
+    p("batch", steps=[put(key(score, name)) for score in (-1, 5, 6, 7, 60) for name in ("", "Ann")])
+    after_5, after_6 = (p("endOf", parts=["score", score, "", ""]) for score in "56")
+    assert after_6 == "score#a6$"
+    assert p("count", prefix="score#", to=after_6, **{"from": after_5}) == 2
+    assert p("count", prefix="score#", through=after_6) == 6
+    assert p("count", prefix="score#", after=after_6) == 4
+
+
+@row("ranges", "all pages at one moment", "snapshot | snapshot | Snapshot | snapshot | Read.snapshot")
+def snapshot(p):
+    listing = {"prefix": "k/", "size": 1, "snapshot": True}
+    first = p("page", token="", **listing)
+    p("deleteRange", prefix="k/")
+    assert first["rows"] + p("page", token=first["token"], **{**listing, "size": 9})["rows"] == ROWS
+
+
+@row(
+    "ranges",
+    "each partition at its own moment",
+    "separate_moments | separate_moments | SeparateMoments | separateMoments | separateMoments",
+)
+def separate_moments(p):
+    assert keys(p, separateMoments=True) == KEYS
+
+
 @row("transactions", "run one", "transaction | transaction | Transact | transaction | transact")
 def transaction(p):
     assert seen(p, put("k/a", "new"), step("delete", "k/c"), step("get", "k/a")) == ["new"]

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from runner.fixtures import each
+from runner.fixtures import connect, each
 from runner.program import results
 
 VECTORS = json.loads((Path(__file__).parents[2] / "keys.json").read_text("utf-8"))
@@ -84,3 +84,18 @@ def test_random_keys_sort_as_their_parts_and_agree_in_all_languages(running):
     first, *others = each(running, lambda program: make(program, tuples))
     assert first == sorted(set(first), key=str.encode)
     assert all(keys == first for keys in others)
+
+
+def test_half_of_a_character_names_no_other_row(single, running):
+    """UTF-8 has no form for a lone surrogate. Encoders write a question mark or U+FFFD in its place."""
+    keyspace = single.keyspace()
+    single.load(keyspace, [("a?", "1"), ("a\ufffd", "1"), ("a\U0001f480", "1")])
+    for program in connect(running, single.addresses, keyspace):
+        # In Rust no string has one. In Go a string is bytes.
+        if program.language in ("rust", "go"):
+            continue
+        for name in "key", "prefix":
+            assert program("countText", name=name, parts=["a\U0001f480"]) == 1
+            for half in "a\ud83d", "a\udc01", "\udcc3\udca4":
+                answer = program.send("countText", name=name, parts=[half])
+                assert answer.exception(60) or answer.result() is None, (program.language, name, ascii(half))

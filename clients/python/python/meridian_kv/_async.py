@@ -272,6 +272,12 @@ class AsyncKeyspace(Generic[K]):
     * `or_degrade`: accepts an eventual answer if the chosen consistency cannot be reached.
     * `deadline`: how long the operation may take, in seconds. For scans: each page.
 
+    At the strong levels, a count, a page of a scan and a `get_many` each show one moment. These reads also accept:
+
+    * `snapshot`: the whole read shows one moment, or it fails. That includes all pages of a scan, within five minutes.
+    * `separate_moments`: reads each partition at a moment of its own. That saves a round trip, but the result can miss a row
+      that moves, or have it twice.
+
     All writes accept `session`, which will see the write, and `deadline`. A write has at most one condition: `if_absent`,
     `if_present`, `if_version` or `if_value`. If it is not met, nothing changes and `Written.applied` is false. So is the
     result itself in an `if`.
@@ -347,15 +353,16 @@ class AsyncKeyspace(Generic[K]):
         session: Session | None = None,
         at: Moment | None = None,
         or_degrade: bool = False,
+        snapshot: bool = False,
+        separate_moments: bool = False,
         deadline: Seconds | None = None,
     ) -> list[Row[K] | None]:
         """Reads many rows. The answer has one item for each key, in the order of the keys.
 
-        The rows are not read at one moment: a write that happens meanwhile can be seen in one row and missing in
-        another. More than 1,000 keys take several requests.
+        A linearizable or lease read shows one moment if it fits into one answer: 1,000 keys and 4 MiB.
         """
         options = (consistency, max_staleness, session, or_degrade, deadline, version_of(at))
-        return await self._rows.get_many(keys, options)
+        return await self._rows.get_many(keys, (options, snapshot, separate_moments))
 
     async def put(
         self,
@@ -513,11 +520,14 @@ class AsyncKeyspace(Generic[K]):
         session: Session | None = None,
         at: Moment | None = None,
         or_degrade: bool = False,
+        snapshot: bool = False,
+        separate_moments: bool = False,
         deadline: Seconds | None = None,
     ) -> int:
         """Counts the rows whose keys begin with `prefix`. With `start` or `end`, counts only those in this range."""
         options = (consistency, max_staleness, session, or_degrade, deadline, version_of(at))
-        return await self._rows.count_prefix(prefix, (start, end, include_start, include_end), options)
+        range_ = (start, end, include_start, include_end)
+        return await self._rows.count_prefix(prefix, range_, (options, snapshot, separate_moments))
 
     async def count(
         self,
@@ -531,11 +541,13 @@ class AsyncKeyspace(Generic[K]):
         session: Session | None = None,
         at: Moment | None = None,
         or_degrade: bool = False,
+        snapshot: bool = False,
+        separate_moments: bool = False,
         deadline: Seconds | None = None,
     ) -> int:
         """Counts the rows from `start` up to `end`. Without them, counts all rows."""
         options = (consistency, max_staleness, session, or_degrade, deadline, version_of(at))
-        return await self._rows.count((start, end, include_start, include_end), options)
+        return await self._rows.count((start, end, include_start, include_end), (options, snapshot, separate_moments))
 
     def scan(
         self,
@@ -557,6 +569,8 @@ class AsyncKeyspace(Generic[K]):
         session: Session | None = None,
         at: Moment | None = None,
         or_degrade: bool = False,
+        snapshot: bool = False,
+        separate_moments: bool = False,
         deadline: Seconds | None = None,
     ) -> AsyncScan[K]:
         """Reads the rows from `start` up to `end`, in the order of their keys. Without them, reads all rows.
@@ -581,7 +595,8 @@ class AsyncKeyspace(Generic[K]):
         """
         range_ = (start, end, include_start, include_end)
         scan = (range_, None, reverse, limit, keys_only, page_rows, page_token, skip_unavailable, offset, delimiter)
-        return AsyncScan(self._rows, scan, (consistency, max_staleness, session, or_degrade, deadline, version_of(at)))
+        options = (consistency, max_staleness, session, or_degrade, deadline, version_of(at))
+        return AsyncScan(self._rows, scan, (options, snapshot, separate_moments))
 
     def scan_prefix(
         self,
@@ -604,12 +619,15 @@ class AsyncKeyspace(Generic[K]):
         session: Session | None = None,
         at: Moment | None = None,
         or_degrade: bool = False,
+        snapshot: bool = False,
+        separate_moments: bool = False,
         deadline: Seconds | None = None,
     ) -> AsyncScan[K]:
         """Reads the rows whose keys begin with `prefix`. The arguments are those of `scan`, so `start` and `end` narrow it."""
         range_ = (start, end, include_start, include_end)
         scan = (range_, prefix, reverse, limit, keys_only, page_rows, page_token, skip_unavailable, offset, delimiter)
-        return AsyncScan(self._rows, scan, (consistency, max_staleness, session, or_degrade, deadline, version_of(at)))
+        options = (consistency, max_staleness, session, or_degrade, deadline, version_of(at))
+        return AsyncScan(self._rows, scan, (options, snapshot, separate_moments))
 
     def watch(
         self,
@@ -680,7 +698,7 @@ class AsyncScan(Generic[K]):
     To iterate over it fetches the rows page by page. `all()` fetches them at once, and `pages()` returns whole pages.
     Each loop reads the range anew.
 
-    Each partition is read at a moment of its own, so the rows as a whole are not a snapshot of one moment.
+    At a strong level, each page shows one moment. With `snapshot`, all pages show the same one.
     """
 
     def __init__(self, rows: Rows, scan: tuple[Any, ...], options: tuple[Any, ...]) -> None:

@@ -18,7 +18,7 @@ from urllib.parse import unquote
 if TYPE_CHECKING:
     from typing_extensions import Self  # noqa: UP035 (Python 3.10 lacks it)
 
-__all__ = ["Float", "Int", "key", "parts"]
+__all__ = ["Float", "Int", "end_of", "key", "parts"]
 
 _SIGN = 1 << 63
 _ALL_BITS = (1 << 64) - 1
@@ -45,6 +45,15 @@ def key(*values: str | Int | Float) -> str:
         ValueError: For NaN, a lone surrogate, or an integer beyond 64 bits.
     """
     return "".join(_encode(value) + "#" for value in values)
+
+
+def end_of(first: str | Int | Float, *others: str | Int | Float) -> str:
+    """A bound above all keys that begin with these parts, and below all higher ones.
+
+    So the range from `key("score", Int(6))` to `end_of("score", Int(8))` has the scores 6, 7 and 8.
+    """
+    # `$` follows `#`, and parts have it only in an escaped form.
+    return key(first, *others)[:-1] + "$"
 
 
 def parts(whole: str | bytes, *types: type[str | Int | Float]) -> tuple[Any, ...]:

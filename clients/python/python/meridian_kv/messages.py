@@ -1269,6 +1269,13 @@ class ReadInfo:
     #: should pause before it asks again. That happens if the queue is full, and with nodes before
     #: release 0.5.
     waits_since: int
+    #: For scans, counts and `BatchGet`: the whole answer shows a state that the keyspace had at one
+    #: moment. False at weak levels, with `separate_moments`, and if one moment was impossible.
+    #: Nodes before release 0.8 never set it.
+    one_moment: bool
+    #: With `one_moment`: the time at which the rows were read, if they were too busy to be read in
+    #: the present, or for `ReadOptions.snapshot`. Otherwise 0.
+    moment: int
 
 
 @dataclass(frozen=True)

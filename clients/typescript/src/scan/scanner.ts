@@ -1,6 +1,7 @@
 import type { Plan } from '../calls.js';
 import type { Route } from '../connection/routes.js';
 import { Order, type ScanReply, type ScanRequest } from '../generated/meridian/v1/kv.js';
+import type { KeyRange } from '../generated/meridian/v1/types.js';
 import { type Reading, Row } from '../reads.js';
 import { restAbove, restBelow } from './covered.js';
 import { unpack } from './packed.js';
@@ -16,11 +17,15 @@ export interface ScanPage extends Pick<ScanReply, 'reads' | 'checks'> {
   rows: Row[];
 }
 
+const rowsOf = ({ rows, packedRows }: ScanReply): Row[] =>
+  packedRows.length > 0 ? unpack(packedRows) : rows.map((row) => new Row(row));
+
 /**
  * Reads the pages of one scan.
  *
- * A short scan names the partition of its first row, as a get does. Such an answer has no page token. If it is incomplete,
- * the scanner narrows the request to the rest of the range, and sends it to the node that has those rows.
+ * A short scan names the partition of its first row, as a get does. Such an answer has no page token. If it is incomplete
+ * at a strong level, the scanner drops it and lets a node read all partitions at one moment. At a weak level, it narrows the
+ * request to the rest of the range, and sends it to the node that has those rows.
  */
 export class Scanner {
   hasMore = true;
@@ -46,9 +51,18 @@ export class Scanner {
     const route = this.route();
     if (this.#isShort()) reading.nameRange(route, request.range!, request.offset > 0n);
     const { scan } = await reading.calls.send(plan, { scan: request }, route);
+    reading.checkSnapshot(scan!.reads[0]);
+
+    const rows = rowsOf(scan!);
+    const rest = route?.namesPartition && rows.length < request.limit! ? this.#unanswered(scan!) : undefined;
+    if (rest && reading.needsOneAnswer) {
+      this.#routedPages = ROUTED_PAGES_MAX;
+      return this.next(plan);
+    }
+
     reading.observeRoute(route, scan!.reads[0]);
-    const page = this.accept(scan!);
-    if (route?.namesPartition && page.rows.length < request.limit!) this.#narrow(scan!, page.rows.length);
+    const page = this.accept(scan!, rows);
+    if (rest) this.#narrow(rest, scan!.skipped, rows.length);
     return page;
   }
 
@@ -60,8 +74,9 @@ export class Scanner {
     return this.reading.route({ keyspace, range: range!, edge, lastKey: this.#lastKey });
   }
 
-  accept({ rows: plain, packedRows, reads, checks, nextPageToken }: ScanReply): ScanPage {
-    const rows = packedRows.length > 0 ? unpack(packedRows) : plain.map((row) => new Row(row));
+  accept(reply: ScanReply, rows = rowsOf(reply)): ScanPage {
+    const { reads, checks, nextPageToken } = reply;
+    this.reading.isPieced ||= nextPageToken.length > 0 && rows.length < this.request.pageRows;
     reads.forEach(this.reading.observe);
     this.request.pageToken = nextPageToken;
     this.hasMore = nextPageToken.length > 0;
@@ -75,12 +90,15 @@ export class Scanner {
     return isPlain && limit !== undefined && limit <= SHORT_SCAN_ROWS && this.#routedPages < ROUTED_PAGES_MAX;
   }
 
-  /** Takes the answered part out of the request. The replica has checked that it owns the near end of the range. */
-  #narrow({ covered, skipped }: ScanReply, rows: number): void {
+  /** The keys that a named partition has left for others. The replica has checked that it owns the near end of the range. */
+  #unanswered({ covered }: ScanReply): KeyRange | undefined {
+    const restOf = this.request.order === Order.ORDER_DESCENDING ? restBelow : restAbove;
+    return restOf(covered?.range, this.request.range!);
+  }
+
+  /** Takes the answered part out of the request. */
+  #narrow(rest: KeyRange, skipped: bigint, rows: number): void {
     const { request } = this;
-    const restOf = request.order === Order.ORDER_DESCENDING ? restBelow : restAbove;
-    const rest = restOf(covered?.range, request.range!);
-    if (!rest) return;
     this.hasMore = true;
     this.#routedPages++;
     request.range = rest;

@@ -151,7 +151,8 @@ export class ReadSet {
   }
 
   #reading(keyspace: string): Reading {
-    return new Reading(this.calls, keyspace, { at: this.#pin?.at });
+    // The transaction verifies its reads by itself.
+    return new Reading(this.calls, keyspace, { at: this.#pin?.at, separateMoments: true });
   }
 
   /** Nodes of release 0.4 make no checks for a scan of the past. A run that only reads needs none. */

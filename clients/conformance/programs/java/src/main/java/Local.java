@@ -1,4 +1,6 @@
 import com.google.protobuf.ByteString;
+import io.meridian.client.Keyspace;
+import io.meridian.client.Range;
 import io.meridian.client.internal.routing.TextKeys;
 import io.meridian.client.keys.Keys;
 import io.meridian.client.testing.TestCluster;
@@ -14,6 +16,19 @@ final class Local {
         double number = Double.longBitsToDouble(Long.parseUnsignedLong(parts.get(2)));
         try {
             return Keys.key(parts.get(0), Long.parseLong(parts.get(1)), number, parts.get(3));
+        } catch (IllegalArgumentException refused) {
+            return null;
+        }
+    }
+
+    static String endOf(List<String> parts) {
+        return Keys.endOf(parts.get(0), Long.parseLong(parts.get(1)));
+    }
+
+    /** Null if the text is refused. */
+    static Long countText(Keyspace<String> rows, String role, String text) {
+        try {
+            return rows.count(role.equals("prefix") ? Range.prefix(text) : Range.only(text));
         } catch (IllegalArgumentException refused) {
             return null;
         }

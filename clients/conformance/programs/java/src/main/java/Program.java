@@ -58,7 +58,7 @@ public final class Program {
         String tokenFile, caFile, caPem, tlsName, clusterId, traceparent, owner;
         String from, after, to, through, delimiter;
         String client = "";
-        boolean ifAbsent, ifPresent, atomic, reverse, ordered, weaker, keysOnly;
+        boolean ifAbsent, ifPresent, atomic, reverse, ordered, weaker, keysOnly, snapshot, separateMoments;
         boolean tokenCallback, oneConnection, hashed, returnPrevious, sizes, previous, always, caught, pooled;
         List<String> addresses, numbers, keys, splitAt, parts;
         JsonElement json;
@@ -125,6 +125,8 @@ public final class Program {
             case "eventual" -> Read.eventual();
             default -> r.at != 0 ? Read.at(r.at) : Read.linearizable();
         };
+        read = r.snapshot ? Read.snapshot() : read;
+        read = r.separateMoments ? read.separateMoments() : read;
         return r.weaker ? read.orDegrade() : read;
     }
 
@@ -322,6 +324,9 @@ public final class Program {
             default -> {
                 return switch (r.op) {
                     case "key" -> Local.keyOf(r.parts);
+                    case "endOf" -> Local.endOf(r.parts);
+                    case "countText" ->
+                        Local.countText(CLIENTS.get(r.client).keyspace(r.keyspace), r.name, r.parts.get(0));
                     case "parts" -> Local.partsOf(bytes(r.key));
                     case "testCluster" -> Local.useTestCluster(r.name, r.node);
                     default -> runCall(CLIENTS.get(r.client), keyspace(r), r);
@@ -353,7 +358,7 @@ public final class Program {
             case "get" -> get(rows, r);
             case "keepBusy" -> keepBusy(rows, r);
             case "getMany" ->
-                rows.getMany(r.keys.stream().map(Program::bytes).toList()).stream()
+                rows.getMany(r.keys.stream().map(Program::bytes).toList(), read(r)).stream()
                         .map(Program::text)
                         .toList();
             case "put", "delete", "increment", "touch" -> {
@@ -377,7 +382,7 @@ public final class Program {
             }
             case "scan" -> scan(rows, r);
             case "page" -> {
-                var page = rows.page(range(r), r.size, r.token);
+                var page = rows.page(range(r), r.size, r.token, read(r));
                 yield Map.of("rows", pairs(page.rows()), "token", page.next());
             }
             case "count" -> rows.count(range(r), read(r));

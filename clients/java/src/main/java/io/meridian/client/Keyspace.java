@@ -50,7 +50,10 @@ public final class Keyspace<K> {
         return rows.row(reply);
     }
 
-    /** Reads rows, each at a moment of its own. Returns them in the order of the keys. */
+    /**
+     * Returns rows in the order of the keys. A linearizable or lease read shows one moment if it fits into one answer: 1,000 keys
+     * and 4 MiB.
+     */
     public List<Optional<Row<K>>> getMany(List<K> keys) {
         return getMany(keys, Read.DEFAULT);
     }
@@ -101,7 +104,8 @@ public final class Keyspace<K> {
     }
 
     /**
-     * Returns the rows of a range in the order of their keys. It fetches them in pages, each at a moment of its own. A long
+     * Returns the rows of a range in the order of their keys. It fetches them in pages. At a strong level, each page shows one
+     * moment, and with {@link Read#snapshot} all show the same one. A long
      * scan reads up to 8 MiB ahead. If you stop early, that memory is free when you close the stream, or after 5 seconds.
      */
     public Stream<Row<K>> scan(Range<K> range) {

@@ -62,9 +62,40 @@ public final class Read {
         return with(o -> o.setOnUnavailable(OnUnavailable.ON_UNAVAILABLE_DEGRADE));
     }
 
-    /** Calls a function for each replica that has served the read, with the level and the staleness of its answer. */
+    /**
+     * Makes a whole scan, count or get of many keys show one moment, or fail. A scan must end within five minutes. The read sees
+     * every write that was acknowledged before.
+     */
+    public static Read snapshot() {
+        return linearizable().with(o -> o.setSnapshot(true));
+    }
+
+    /**
+     * Reads each partition at a moment of its own. That saves a round trip, but the result can miss a row that moves, or have it
+     * twice.
+     */
+    public Read separateMoments() {
+        return with(o -> o.setSeparateMoments(true));
+    }
+
+    /**
+     * Calls a function for each replica that has served the read, with the level and the staleness of its answer.
+     * {@link ReadInfo#getOneMoment} says whether the whole page, count or get of many keys shows one moment.
+     */
     public Read onRead(Consumer<ReadInfo> listener) {
         return new Read(options, listener);
+    }
+
+    boolean needsSnapshot() {
+        return options.getSnapshot();
+    }
+
+    /** For a result that is put together from several answers. Only a common time makes these one moment. */
+    Read pieced() {
+        if (needsSnapshot() || options.getAt() != 0 || report == DEFAULT.report) {
+            return this;
+        }
+        return onRead(info -> report.accept(info.toBuilder().clearOneMoment().build()));
     }
 
     /** Waits in the queue of a lock, or leaves it. */

@@ -7,6 +7,7 @@ import io.meridian.client.internal.Errors;
 import io.meridian.client.internal.Identity;
 import io.meridian.client.internal.Plan;
 import io.meridian.client.internal.routing.Table.Part;
+import io.meridian.v1.BatchGetReply;
 import io.meridian.v1.BatchGetRequest;
 import io.meridian.v1.BatchRequest;
 import io.meridian.v1.Consistency;
@@ -103,6 +104,13 @@ record Rows<K>(Calls calls, String name, Function<ByteString, K> keys, Session s
         read.report.accept(info);
     }
 
+    /** Refuses the answer of a node that has ignored {@link Read#snapshot}. */
+    static void checkSnapshot(Read read, List<ReadInfo> infos) {
+        if (read.needsSnapshot() && !infos.isEmpty() && !infos.get(0).getOneMoment()) {
+            throw Errors.of("VERSION_MISMATCH", "a read with a snapshot needs nodes of release 0.8 or later");
+        }
+    }
+
     CompletableFuture<GetReply> get(Plan plan, ByteString key, Read read) {
         var get = GetRequest.newBuilder().setKeyspace(name).setKey(key).setOptions(options(read));
         return calls.reader.get(plan, get.build(), mapVersion()).thenApply(answer -> {
@@ -114,7 +122,8 @@ record Rows<K>(Calls calls, String name, Function<ByteString, K> keys, Session s
 
     CompletableFuture<List<GetReply>> getMany(Plan plan, List<ByteString> all, Read read) {
         var missing = new ArrayDeque<>(IntStream.range(0, all.size()).boxed().toList());
-        return getMissing(plan, all, read, missing, new GetReply[all.size()]);
+        Read each = all.size() > KEYS_MAX ? read.separateMoments().pieced() : read;
+        return getMissing(plan, all, each, missing, new GetReply[all.size()]);
     }
 
     private CompletableFuture<List<GetReply>> getMissing(
@@ -122,26 +131,30 @@ record Rows<K>(Calls calls, String name, Function<ByteString, K> keys, Session s
         if (missing.isEmpty()) {
             return CompletableFuture.completedFuture(List.of(replies));
         }
-        List<Integer> asked = Stream.generate(missing::remove)
-                .limit(Math.min(missing.size(), KEYS_MAX))
-                .toList();
+        // A snapshot takes one request, which the node refuses if it is too large.
+        int count = read.needsSnapshot() ? missing.size() : Math.min(missing.size(), KEYS_MAX);
+        List<Integer> asked = Stream.generate(missing::remove).limit(count).toList();
         var get = BatchGetRequest.newBuilder()
                 .setKeyspace(name)
                 .setOptions(options(read))
-                .setPartial(true);
+                .setPartial(!read.needsSnapshot());
         asked.forEach(index -> get.addKeys(all.get(index)));
         return calls.reader.getMany(plan, get.build()).thenCompose(answer -> {
+            BatchGetReply reply = answer.reply().getBatchGet();
+            checkSnapshot(read, List.of(reply.getItems(0).getRead()));
+            Read rest = reply.getUnansweredCount() > 0 ? read.separateMoments().pieced() : read;
+
             for (int at = 0; at < asked.size(); at++) {
-                GetReply item = answer.reply().getBatchGet().getItems(at);
+                GetReply item = reply.getItems(at);
                 replies[asked.get(at)] = item;
                 // An item without this did not fit into the answer.
                 if (item.hasRead()) {
-                    observe(read, item.getRead(), null);
+                    observe(rest, item.getRead(), null);
                 } else {
                     missing.add(asked.get(at));
                 }
             }
-            return getMissing(plan, all, read, missing, replies);
+            return getMissing(plan, all, rest, missing, replies);
         });
     }
 
@@ -155,7 +168,8 @@ record Rows<K>(Calls calls, String name, Function<ByteString, K> keys, Session s
             throw new IllegalArgumentException("a page has at least one row");
         }
         var scan = range.scan().setPageToken(tokenOf(cursor == null ? "" : cursor));
-        return fill(plan, new Scanner(this, scan, read), size, new ArrayList<>());
+        Read each = size > PAGE_ROWS_MAX ? read.pieced() : read;
+        return fill(plan, new Scanner(this, scan, each), size, new ArrayList<>());
     }
 
     private CompletableFuture<Page<K>> fill(Plan plan, Scanner scanner, int size, List<Row<K>> rows) {
@@ -177,6 +191,7 @@ record Rows<K>(Calls calls, String name, Function<ByteString, K> keys, Session s
                 .setOptions(options(read));
         return calls.reader.count(plan, count.build(), mapVersion()).thenApply(answer -> {
             Reply reply = answer.reply();
+            checkSnapshot(read, reply.getCount().getReadsList());
             reply.getCount().getReadsList().forEach(info -> observe(read, info, answer.named()));
             return reply.getCount().getCount();
         });

@@ -6,8 +6,10 @@ import io.meridian.client.internal.Plan;
 import io.meridian.client.internal.Reader;
 import io.meridian.client.internal.routing.Bounds;
 import io.meridian.client.internal.routing.Table.Part;
+import io.meridian.v1.Consistency;
 import io.meridian.v1.KeyRange;
 import io.meridian.v1.Order;
+import io.meridian.v1.ReadOptions;
 import io.meridian.v1.ScanReply;
 import io.meridian.v1.ScanRequest;
 import java.util.concurrent.CompletableFuture;
@@ -15,8 +17,9 @@ import java.util.concurrent.CompletableFuture;
 /**
  * Reads the pages of one scan, one at a time.
  *
- * <p>A short scan names the partition of its first row, as a get does. Such an answer has no page token. If it is incomplete,
- * the scanner narrows the request to the rest of the range, and sends it to the node that has those rows.
+ * <p>A short scan names the partition of its first row, as a get does. Such an answer has no page token. If it is incomplete
+ * at a strong level, the scanner drops it and lets a node read all partitions at one moment. At a weak level, it narrows the
+ * request to the rest of the range, and sends it to the node that has those rows.
  */
 final class Scanner {
     /** The feature level from which a scan can have an offset or a delimiter. */
@@ -28,9 +31,11 @@ final class Scanner {
 
     final ScanRequest.Builder scan;
     private final Rows<?> rows;
-    private final Read read;
+    private Read read;
     private boolean hasMore = true;
     private int routedPages;
+    /** Whether a page of the program has needed several answers. */
+    private boolean isPieced;
     /** The key of the last row before the page token, or null. */
     private ByteString lastKey;
 
@@ -62,7 +67,16 @@ final class Scanner {
 
     /** {@code named} is the partition that the request has named, or null. */
     ScanPage accept(ScanReply reply, Part named) {
-        ScanPage page = ScanPage.of(reply);
+        return accept(ScanPage.of(reply), named);
+    }
+
+    private ScanPage accept(ScanPage page, Part named) {
+        ScanReply reply = page.reply();
+        if (!reply.getNextPageToken().isEmpty() && page.rows().size() < scan.getPageRows() && !isPieced) {
+            isPieced = true;
+            read = read.pieced();
+        }
+
         reply.getReadsList().forEach(info -> rows.observe(read, info, named));
         scan.setPageToken(reply.getNextPageToken());
         hasMore = !scan.getPageToken().isEmpty();
@@ -78,13 +92,28 @@ final class Scanner {
 
     private CompletableFuture<ScanPage> send(Plan plan, ScanRequest request) {
         long mapVersion = isShort() ? rows.mapVersion() : Reader.UNROUTED;
-        return rows.calls().reader.scan(plan, request, lastKey, mapVersion).thenApply(answer -> {
-            ScanPage page = accept(answer.reply().getScan(), answer.named());
-            if (answer.named() != null && page.rows().size() < scan.getLimit()) {
-                narrow(page);
+        return rows.calls().reader.scan(plan, request, lastKey, mapVersion).thenCompose(answer -> {
+            ScanPage page = ScanPage.of(answer.reply().getScan());
+            Rows.checkSnapshot(read, page.reply().getReadsList());
+
+            boolean mayHaveRest = answer.named() != null && page.rows().size() < scan.getLimit();
+            KeyRange rest = mayHaveRest ? unanswered(page) : null;
+            if (rest != null && needsOneAnswer(request.getOptions())) {
+                routedPages = ROUTED_PAGES_MAX;
+                return send(plan, request);
             }
-            return page;
+
+            accept(page, answer.named());
+            if (rest != null) {
+                narrow(page, rest);
+            }
+            return CompletableFuture.completedFuture(page);
         });
+    }
+
+    /** Whether a node must read all partitions, because only it can make them one moment. */
+    private static boolean needsOneAnswer(ReadOptions options) {
+        return options.getConsistencyValue() <= Consistency.CONSISTENCY_LEASE_VALUE && !options.getSeparateMoments();
     }
 
     private boolean isShort() {
@@ -95,18 +124,20 @@ final class Scanner {
         return isPlain && scan.hasLimit() && scan.getLimit() <= SHORT_SCAN_ROWS && routedPages < ROUTED_PAGES_MAX;
     }
 
-    /** Takes the answered part out of the request. The replica has checked that it owns the near end of the range. */
-    private void narrow(ScanPage page) {
+    /** The keys that a named partition has left for others, or null. The replica has checked that it owns the near end. */
+    private KeyRange unanswered(ScanPage page) {
         KeyRange covered = page.reply().getCovered().getRange();
-        KeyRange rest = scan.getOrder() == Order.ORDER_DESCENDING
+        return scan.getOrder() == Order.ORDER_DESCENDING
                 ? Bounds.restBelow(covered, scan.getRange())
                 : Bounds.restAbove(covered, scan.getRange());
-        if (rest != null) {
-            hasMore = true;
-            routedPages++;
-            scan.setRange(rest);
-            scan.setLimit(scan.getLimit() - page.rows().size());
-            scan.setOffset(scan.getOffset() - page.reply().getSkipped());
-        }
+    }
+
+    /** Takes the answered part out of the request. */
+    private void narrow(ScanPage page, KeyRange rest) {
+        hasMore = true;
+        routedPages++;
+        scan.setRange(rest);
+        scan.setLimit(scan.getLimit() - page.rows().size());
+        scan.setOffset(scan.getOffset() - page.reply().getSkipped());
     }
 }

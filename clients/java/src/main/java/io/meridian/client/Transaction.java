@@ -213,10 +213,11 @@ public final class Transaction {
     private void fetch(String keyspace, List<ByteString> keys) {
         Read read = prepareRead(keyspace);
         Rows<?> rows = leaders(keyspace);
-        // Only the answer to a single get says whether the row is reserved.
+        // Only the answer to a single get says whether the row is reserved. The transaction verifies its reads by
+        // itself.
         List<GetReply> replies = await(() -> keys.size() == 1
                 ? rows.get(plan, keys.get(0), read).thenApply(List::of)
-                : rows.getMany(plan, keys, read));
+                : rows.getMany(plan, keys, read.separateMoments()));
         for (int index = 0; index < keys.size(); index++) {
             Place at = new Place(keyspace, keys.get(index));
             reads.addRow(at, replies.get(index), pinned);

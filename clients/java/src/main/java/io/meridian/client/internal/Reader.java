@@ -136,8 +136,10 @@ public final class Reader {
 
     /** A replica knows no fall-back, and asks no other one for older rows. */
     private static boolean mayName(Route route, ReadOptions options, long mapVersion) {
-        boolean needsNode =
-                options.getOnUnavailableValue() != 0 || options.getAt() != 0 || options.getLockWaiter() != 0;
+        boolean needsNode = options.getOnUnavailableValue() != 0
+                || options.getAt() != 0
+                || options.getLockWaiter() != 0
+                || options.getSnapshot();
         if (needsNode || mapVersion == UNROUTED || route.link() == null || route.replica() == Replica.UNKNOWN) {
             return false;
         }

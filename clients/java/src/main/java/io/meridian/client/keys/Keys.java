@@ -34,6 +34,21 @@ public final class Keys {
     }
 
     /**
+     * A bound above all keys that begin with these parts, and below all higher ones. So the range from {@code key("score", 6)} to
+     * {@code endOf("score", 8)} has the scores 6, 7 and 8.
+     *
+     * @throws IllegalArgumentException as {@link #key} does, and if there is no part
+     */
+    public static String endOf(Object... parts) {
+        if (parts.length == 0) {
+            throw new IllegalArgumentException("a bound needs at least one part");
+        }
+        // '$' follows '#', and parts have it only in an escaped form.
+        String key = key(parts);
+        return key.substring(0, key.length() - 1) + '$';
+    }
+
+    /**
      * The inverse of {@link #key}. Each type is {@code String.class}, {@code Long.class} or {@code Double.class}.
      *
      * @throws IllegalArgumentException unless {@link #key} makes exactly this key from parts of these types

@@ -24,7 +24,7 @@ public final class TextKeys {
 
     public static ByteString encode(String key) {
         if (!isEscaped(key)) {
-            return ByteString.copyFromUtf8(key);
+            return encodeText(key);
         }
         byte[] bytes = new byte[key.length()];
         for (int at = 0; at < bytes.length; at++) {
@@ -32,7 +32,17 @@ public final class TextKeys {
         }
         ByteString escaped = ByteString.copyFrom(bytes);
         // Surrogates must not spell the key of another, valid text.
-        return escaped.isValidUtf8() ? ByteString.copyFromUtf8(key) : escaped;
+        return escaped.isValidUtf8() ? encodeText(key) : escaped;
+    }
+
+    /** UTF-8 has no form for half of a character. All halves would become a question mark, and name the same row. */
+    private static ByteString encodeText(String key) {
+        for (int at = 0; at < key.length(); at += Character.charCount(key.codePointAt(at))) {
+            if (Character.isSurrogate(key.charAt(at)) && Character.isBmpCodePoint(key.codePointAt(at))) {
+                throw new IllegalArgumentException("a key must have no lone surrogate");
+            }
+        }
+        return ByteString.copyFromUtf8(key);
     }
 
     private static boolean isEscaped(String key) {
