@@ -525,7 +525,8 @@ fn a_working_replica_leaves_only_if_all_others_work_and_are_a_quorum() {
         arrive(&mut state);
         let facts = without(&state, lost, 10_000);
         let view = View::new(state.map(), &facts, &BTreeSet::new());
-        let partition = data(&state).next().unwrap();
+        let partition = data(&state).last().unwrap();
+        assert_eq!(partition.members.len(), replicas as usize);
         assert!(view.removal_of_spare(partition, NodeId(9)).is_none());
         view.removal_of_spare(partition, NodeId(1)).is_some()
     };

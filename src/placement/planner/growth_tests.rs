@@ -334,7 +334,10 @@ fn partitions_are_merged_only_after_the_load() {
         world.requests = requests;
         let proposes = |_| {
             world.run(10);
-            !merges.plan(world.state.map(), &world.loads, world.now_s * 1_000).is_empty()
+            // The links of the model are full at 8 Mbit/s.
+            let mut loads = world.loads.clone();
+            loads.0.values_mut().for_each(|load| load.traffic_per_s = load.reads_per_s * (1_000_000 / CAPACITY as u32));
+            !merges.plan(world.state.map(), &loads, world.now_s * 1_000).is_empty()
         };
         assert_eq!((0..30).any(proposes), is_merged);
     }

@@ -109,7 +109,7 @@ impl<C: Caller> Reading for CountReading<'_, C> {
 
     fn read_present(&mut self) -> BoxFuture<'_, Result<(Answer, Vec<PartRead>), Error>> {
         Box::pin(async move {
-            let counted = self.router.count_parts(self.keyspace, &self.whole, &self.request, self.steps).await?;
+            let counted = self.router.count_range(self.keyspace, &self.whole, &self.request, self.steps).await?;
             Ok((Answer::Count(counted.total), counted.parts))
         })
     }
@@ -138,13 +138,24 @@ impl<C: Caller> Router<C> {
                 .await;
         }
 
-        let is_at_a_time = promise == Promise::AtTime;
+        let mut answer = Answer::Count(self.count_range(keyspace, &whole, &count, steps).await?.total);
+        moment::label(&mut answer, promise == Promise::AtTime);
+        Ok(answer)
+    }
+
+    /// As [`Self::count_parts`], but counts again if a merge has made one partition answer twice.
+    async fn count_range(
+        &self,
+        keyspace: KeyspaceInfo,
+        whole: &Span,
+        count: &v1::CountRequest,
+        steps: &Steps,
+    ) -> Result<Counted, Error> {
+        let is_at_a_time = count.options.as_ref().is_some_and(|options| options.at != 0);
         for _ in 0..COUNT_ATTEMPTS_MAX {
-            let Counted { total, was_asked_whole, .. } = self.count_parts(keyspace, &whole, &count, steps).await?;
-            if is_at_a_time || !is_torn_by_merge(&total.reads, was_asked_whole) {
-                let mut answer = Answer::Count(total);
-                moment::label(&mut answer, is_at_a_time);
-                return Ok(answer);
+            let counted = self.count_parts(keyspace, whole, count, steps).await?;
+            if is_at_a_time || !is_torn_by_merge(&counted.total.reads, counted.was_asked_whole) {
+                return Ok(counted);
             }
         }
         Err(Error::new(Reason::WrongPartition, "the range was split and merged during each count; count again"))
