@@ -28,15 +28,23 @@ cpu_us() {
 
 entries() { metrics 3 "$BASE_PORT" | awk '/^meridian_raft_propose_to_apply_seconds_count/ { sum += $2 } END { print int(sum) }'; }
 
-bench() { "$BIN" bench "$@" --warmup 0 --seconds "$SECONDS_MEASURED" --output json; }
+write_on() { # KEYSPACE
+  "$BIN" bench put --keyspace "$1" --keys 100 --rate "$PUTS_PER_SECOND" --warmup 0 --seconds "$SECONDS_MEASURED" >/dev/null
+}
+
+# Prints the number of scans.
+scan_on() { # KEYSPACE
+  "$BIN" bench scan --keyspace "$1" --keys 1 --rows 100 --clients 1 --prepared --unary --warmup 0 --seconds "$SECONDS_MEASURED" \
+    --output json | jq -s '.[-1].operations'
+}
 
 measure() { # KEYSPACE quiet|busy
   local cpu_before entries_before scans
   cpu_before=$(cpu_us)
   entries_before=$(entries)
 
-  [ "$2" = quiet ] || bench put --keyspace "$1" --keys 100 --rate "$PUTS_PER_SECOND" >/dev/null &
-  scans=$(bench scan --keyspace "$1" --keys 1 --rows 100 --clients 1 --prepared --unary | jq -s '.[-1].operations')
+  [ "$2" = quiet ] || write_on "$1" &
+  scans=$(scan_on "$1")
   wait $!
 
   printf '%-16s %-6s %6d scans/s %6d µs of CPU each %6d log entries\n' "$1" "$2" $((scans / SECONDS_MEASURED)) \
