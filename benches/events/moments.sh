@@ -7,6 +7,7 @@
 # are quiet or get 200 puts per second. Prints the rate of the scans, the CPU time of all nodes for each, and the entries of their logs.
 # The binary is $MERIDIAN_BIN, else target/release/meridian.
 set -euo pipefail
+# shellcheck source=/dev/null
 source "$(dirname "${BASH_SOURCE[0]}")/common.sh"
 
 readonly BASE_PORT=7570
