@@ -5,8 +5,8 @@
 
 use crate::{
     arguments::{
-        Condition, Expiry, KeyKind, Range, ReadManyOptions, ReadOptions, Seconds, WriteOptions, is_single, read_many_with, read_with, to_bytes,
-        write_with,
+        Condition, Expiry, KeyKind, Range, ReadManyOptions, ReadOptions, Seconds, WriteOptions, is_single,
+        read_many_with, read_with, to_bytes, write_with,
     },
     client::{Call, Core},
     errors::{self, value_error},
@@ -120,7 +120,13 @@ impl Rows {
     }
 
     /// The page tokens of the parts of a scan.
-    fn split(&self, py: Python<'_>, scan: ScanOptions<'_>, options: ReadManyOptions, parts: usize) -> PyResult<Py<PyAny>> {
+    fn split(
+        &self,
+        py: Python<'_>,
+        scan: ScanOptions<'_>,
+        options: ReadManyOptions,
+        parts: usize,
+    ) -> PyResult<Py<PyAny>> {
         let call = Call::read(options.read.deadline);
         let (open, scan) = (self.opener(), scan::prepare(self.kind, scan, options)?);
         self.core.get().run(py, call, move |client, deadline| async move {
