@@ -107,13 +107,13 @@ async fn a_leader_whose_disk_hangs_hands_over_and_names_its_successor() {
 #[tokio::test(start_paused = true)]
 async fn a_leader_keeps_writing_until_its_successor_behind_a_full_link_can_take_over() {
     let (world, [leader, successor, _]) = three(RaftConfig::default()).await;
-    world.network.shape(NodeId(leader), NodeId(successor), Shape { bytes_per_s: 200_000, ..Shape::default() });
+    world.network.shape(NodeId(leader), NodeId(successor), Shape { bytes_per_s: 4_000_000, ..Shape::default() });
     let old = &world.groups[&leader];
     for _ in 0..100 {
-        old.write(pair("x", "v".repeat(10_000)), within(500)).await.unwrap();
+        old.write(pair("x", "v".repeat(200_000)), within(500)).await.unwrap();
     }
 
-    // The successor needs five seconds for these entries.
+    // The successor needs five seconds for these entries. It acknowledges some in each second, which shows that it progresses.
     let mut refusals = 0;
     while old.transfer(ReplicaId(successor)).await.is_err() {
         refusals += 1;
@@ -121,6 +121,7 @@ async fn a_leader_keeps_writing_until_its_successor_behind_a_full_link_can_take_
         old.write(pair("x", refusals), within(100)).await.unwrap();
     }
 
+    assert!(refusals > 0);
     sleep(SECOND / 5).await;
     world.groups[&successor].write(pair("x", "new"), within(100)).await.unwrap();
 }
