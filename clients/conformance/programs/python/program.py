@@ -150,6 +150,10 @@ async def transaction(client, rows, r):
     return runs
 
 
+async def count_text(rows, role, key):
+    return await (rows.count_prefix(key) if role == "prefix" else rows.count(key, key, include_end=True))
+
+
 async def page(rows, r):
     found, token = [], bytes.fromhex(r["token"])
     while True:
@@ -295,10 +299,7 @@ async def run_call(client, r):
         case "count":
             return await rows.count_prefix(prefix, **bounds(r), **read_many(r), **call)
         case "countText":
-            text = r["parts"][0]
-            return await (
-                rows.count_prefix(text) if r["name"] == "prefix" else rows.count(text, text, include_end=True)
-            )
+            return await count_text(rows, r["name"], r["parts"][0])
         case "deleteRange":
             return await rows.delete_prefix(prefix, **call)
         case "createKeyspace":
