@@ -3,7 +3,7 @@
 //!
 //! A scan counts as a read of every key in the range that it covers. If it says that there is more, that range ends at
 //! its last row. Each of these reads took place at some moment during the scan. A strong scan of one page must also
-//! be [one moment](super::moments).
+//! be one moment (`moments.rs`).
 
 use super::{
     CheckResult, Findings,
