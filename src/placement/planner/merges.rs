@@ -1,6 +1,6 @@
 //! The planner of merges: which neighbouring partitions are too small to be worth two Raft groups.
 //!
-//! Two neighbours are merged when they have been small and [quiet](are_quiet) for an hour ([`MERGE_AFTER_MS_DEFAULT`]), and each of
+//! Two neighbours are merged when they have been small and quiet (`are_quiet`) for an hour ([`MERGE_AFTER_MS_DEFAULT`]), and each of
 //! them was split or merged before. Partitions that are as they were created are never merged: the user who asked for
 //! 16 partitions may not have written to them yet.
 //!
