@@ -64,15 +64,21 @@ impl RunningReplica {
                 return Ok(());
             }
 
-            // Without any progress, the cause may be this leader's disk. Then an election is better than keeping the leader.
+            // If this leader's disk hangs, an election is better than keeping the leader. A successor without progress does not
+            // prove that: one append of a mebibyte takes seconds on a thin link.
             if Instant::now() >= until {
-                let is_stuck = lag.is_some() && lag >= first_lag;
+                let is_stuck = lag.is_some() && lag >= first_lag && !self.has_stored_all()?;
                 return if is_stuck { Ok(()) } else { Err(not_caught_up(to)) };
             }
             if let Ok(Err(_stopped)) = timeout(POLL_EVERY, metrics.changed()).await {
                 return Err(MembersError::Stopped);
             }
         }
+    }
+
+    /// Whether the disk of this leader has all its entries.
+    fn has_stored_all(&self) -> Result<bool, MembersError> {
+        Ok(self.view()?.lag.get(&self.me.id.0) == Some(&0))
     }
 
     /// The number of entries that a voter lacks. `None` if it has not answered lately.

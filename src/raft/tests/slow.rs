@@ -105,15 +105,34 @@ async fn a_leader_whose_disk_hangs_hands_over_and_names_its_successor() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leader_keeps_writing_until_its_successor_behind_a_full_link_can_take_over() {
+async fn a_leader_whose_disk_hangs_in_a_write_hands_over() {
     let (world, [leader, successor, _]) = three(RaftConfig::default()).await;
-    world.network.shape(NodeId(leader), NodeId(successor), Shape { bytes_per_s: 4_000_000, ..Shape::default() });
+    world.nodes[&leader].disk.stall(60 * SECOND);
+    let old = &world.groups[&leader];
+    let _unknown = old.write(pair("x", 1), within(100)).await;
+
+    old.transfer(ReplicaId(successor)).await.unwrap();
+    sleep(3 * SECOND).await;
+    assert!(!old.is_leader());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_leader_keeps_writing_until_its_successor_behind_a_full_link_can_take_over() {
+    // On the first link the successor acknowledges some entries in each second. On the second, one append takes all the time.
+    for bytes_per_s in [4_000_000, 200_000] {
+        transfer_over_link(bytes_per_s).await;
+    }
+}
+
+async fn transfer_over_link(bytes_per_s: u64) {
+    let (world, [leader, successor, _]) = three(RaftConfig::default()).await;
+    world.network.shape(NodeId(leader), NodeId(successor), Shape { bytes_per_s, ..Shape::default() });
     let old = &world.groups[&leader];
     for _ in 0..100 {
-        old.write(pair("x", "v".repeat(200_000)), within(500)).await.unwrap();
+        old.write(pair("x", "v".repeat(bytes_per_s as usize / 20)), within(500)).await.unwrap();
     }
 
-    // The successor needs five seconds for these entries. It acknowledges some in each second, which shows that it progresses.
+    // The successor needs five seconds for these entries.
     let mut refusals = 0;
     while old.transfer(ReplicaId(successor)).await.is_err() {
         refusals += 1;
