@@ -52,6 +52,10 @@ impl Rows {
     }
 }
 
+fn read_infos<M>(reads: Vec<M>) -> Vec<Message<M>> {
+    reads.into_iter().map(|read| Message("ReadInfo", read)).collect()
+}
+
 #[pymethods]
 impl Rows {
     #[new]
@@ -119,6 +123,23 @@ impl Rows {
         })
     }
 
+    fn get_many_with_info(
+        &self,
+        py: Python<'_>,
+        keys: &Bound<'_, PyAny>,
+        options: ReadManyOptions,
+    ) -> PyResult<Py<PyAny>> {
+        let open = self.opener();
+        let kind = self.kind;
+        let keys = self.keys(keys)?;
+        self.core.get().run(py, Call::read(options.read.deadline), move |client, deadline| async move {
+            let get = read_many_with!(open(&client)?.get_many(keys), options).deadline(deadline.left());
+            let (rows, reads) = get.with_info().await?;
+            let rows: Vec<_> = rows.into_iter().map(|row| row.map(|row| ReadRow(kind, row))).collect();
+            Ok((rows, read_infos(reads)))
+        })
+    }
+
     /// The page tokens of the parts of a scan.
     fn split(
         &self,
@@ -138,6 +159,16 @@ impl Rows {
         let (open, range) = (self.opener(), self.kind.range(&range)?);
         self.core.get().run(py, Call::read(options.read.deadline), move |client, deadline| async move {
             read_many_with!(open(&client)?.count(range), options).deadline(deadline.left()).await
+        })
+    }
+
+    fn count_with_info(&self, py: Python<'_>, range: Range<'_>, options: ReadManyOptions) -> PyResult<Py<PyAny>> {
+        let open = self.opener();
+        let range = self.kind.range(&range)?;
+        self.core.get().run(py, Call::read(options.read.deadline), move |client, deadline| async move {
+            let count = read_many_with!(open(&client)?.count(range), options).deadline(deadline.left());
+            let (count, reads) = count.with_info().await?;
+            Ok((count, read_infos(reads)))
         })
     }
 

@@ -51,6 +51,8 @@ READS: dict[str, Operation] = {
     "get_with_info": lambda client, rows, lease: rows.get_with_info(LATE),
     "get_with_expiry": lambda client, rows, lease: rows.get_with_expiry(LATE),
     "get_many": lambda client, rows, lease: rows.get_many([LATE]),
+    "get_many_with_info": lambda client, rows, lease: rows.get_many_with_info([LATE]),
+    "count_with_info": lambda client, rows, lease: rows.count_with_info(LATE),
     "count": lambda client, rows, lease: rows.count(LATE),
     "count_prefix": lambda client, rows, lease: rows.count_prefix(LATE),
     "scan": lambda client, rows, lease: rows.scan(LATE).all(),

@@ -156,6 +156,20 @@ def test_a_scan_fetches_pages_when_they_are_needed(rows: Keyspace[bytes]) -> Non
     assert next(iter(rows.scan(page_token=first.next))).key == b"10"
 
 
+def test_a_count_and_a_get_of_many_say_whether_they_are_one_moment(meridian_client: Client) -> None:
+    meridian_client.admin.create_keyspace("moments", split_at=["m"])
+    rows = meridian_client.keyspace("moments")
+    for key in "az":
+        rows.put(key, key)
+
+    for separate in False, True:
+        count, reads = rows.count_with_info(separate_moments=separate)
+        assert (count, [read.one_moment for read in reads]) == (2, [not separate] * 2)
+        found, reads = rows.get_many_with_info(["z", "b", "a"], separate_moments=separate)
+        assert [row and row.value for row in found] == [b"z", None, b"a"]
+        assert [read.one_moment for read in reads] == [not separate] * 3
+
+
 def test_the_parts_of_a_scan_have_each_row_once(meridian_client: Client) -> None:
     meridian_client.admin.create_keyspace("parts", split_at=["c", "e", "g"])
     rows = meridian_client.keyspace("parts")

@@ -364,6 +364,23 @@ class AsyncKeyspace(Generic[K]):
         options = (consistency, max_staleness, session, or_degrade, deadline, version_of(at))
         return await self._rows.get_many(keys, (options, snapshot, separate_moments))
 
+    async def get_many_with_info(
+        self,
+        keys: Iterable[Key],
+        *,
+        consistency: Consistency | None = None,
+        max_staleness: Seconds | None = None,
+        session: Session | None = None,
+        at: Moment | None = None,
+        or_degrade: bool = False,
+        snapshot: bool = False,
+        separate_moments: bool = False,
+        deadline: Seconds | None = None,
+    ) -> tuple[list[Row[K] | None], list[messages.ReadInfo]]:
+        """Reads many rows, and also returns how each was read. They show one moment if each `ReadInfo` has `one_moment`."""
+        options = (consistency, max_staleness, session, or_degrade, deadline, version_of(at))
+        return await self._rows.get_many_with_info(keys, (options, snapshot, separate_moments))
+
     async def put(
         self,
         key: Key,
@@ -548,6 +565,27 @@ class AsyncKeyspace(Generic[K]):
         """Counts the rows from `start` up to `end`. Without them, counts all rows."""
         options = (consistency, max_staleness, session, or_degrade, deadline, version_of(at))
         return await self._rows.count((start, end, include_start, include_end), (options, snapshot, separate_moments))
+
+    async def count_with_info(
+        self,
+        start: Key | None = None,
+        end: Key | None = None,
+        *,
+        include_start: bool = True,
+        include_end: bool = False,
+        consistency: Consistency | None = None,
+        max_staleness: Seconds | None = None,
+        session: Session | None = None,
+        at: Moment | None = None,
+        or_degrade: bool = False,
+        snapshot: bool = False,
+        separate_moments: bool = False,
+        deadline: Seconds | None = None,
+    ) -> tuple[int, list[messages.ReadInfo]]:
+        """Counts rows, and also returns how each partition was read. That was one moment if each has `one_moment`."""
+        options = (consistency, max_staleness, session, or_degrade, deadline, version_of(at))
+        range_ = (start, end, include_start, include_end)
+        return await self._rows.count_with_info(range_, (options, snapshot, separate_moments))
 
     def scan(
         self,
