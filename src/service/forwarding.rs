@@ -143,6 +143,10 @@ impl Caller for Forwarder {
         metrics::counter!(meridian_telemetry::READ_MOMENTS_TOTAL, "outcome" => how).increment(1);
     }
 
+    fn note_torn_read(&self, error: &str) {
+        self.executor.node.note_torn_read(error);
+    }
+
     fn hold(&self, bytes: Bytes) -> Bytes {
         self.executor.node.response_budget().count(bytes)
     }

@@ -3,21 +3,23 @@
 
 use crate::{
     client::{DEADLINE, Writer, ask},
+    dense::lost_majority::findings,
     world::{Settings, World, simulate},
 };
 use bytes::Bytes;
 use meridian_base::{
-    error::{Error, Reason},
+    error::{Error, ErrorKind, Reason},
     feature::Level,
-    key::Layout,
+    key::{Layout, NodeId},
 };
 use meridian_log::memory::Lose;
-use meridian_node::{SplitAt, split_partition};
-use meridian_placement::SplitPoints;
+use meridian_node::{Budgets, Measured, SplitAt, limit_disk, split_partition};
+use meridian_placement::{SplitPoints, diagnosis::Kind};
 use meridian_proto::{
     op::{Answer, Op},
     v1,
 };
+use meridian_transport::memory::Shape;
 use std::time::Duration;
 use tokio::{
     task::JoinSet,
@@ -29,6 +31,8 @@ crate::scenarios! {
     busy_rows_are_one_moment_and_their_history_ends_soon,
     a_snapshot_outlasts_a_split_and_a_failover,
     a_read_needs_no_quorum_outside_its_range,
+    rows_that_are_deleted_on_full_nodes_are_one_moment,
+    rows_that_outrun_their_history_are_read_and_reported,
     an_old_cluster_answers_and_says_that_it_is_not_one_moment,
 }
 
@@ -36,6 +40,8 @@ const KEYSPACE: &str = "board";
 const KEYS: [&str; 6] = ["a", "b", "h", "i", "x", "y"];
 /// Longer than a hold lasts after its last use.
 const HOLDS_END_WITHIN: Duration = Duration::from_secs(15);
+/// The setting `disk.bytes_max`.
+const DISK_BYTES: u64 = 1 << 30;
 
 /// Writes all keys with the value 0. In an ordered keyspace, each of three partitions gets two.
 async fn form(world: &World, nodes: u64, layout: Layout) -> Writer {
@@ -57,18 +63,20 @@ async fn form(world: &World, nodes: u64, layout: Layout) -> Writer {
 /// Gives all keys the same new value, again and again.
 async fn write_on(world: World, mut writer: Writer) {
     for round in 1_u64.. {
-        let put = |key: &'static str| v1::BatchItem {
-            op: Some(v1::batch_item::Op::Put(v1::PutRequest {
-                key: key.into(),
-                value: round.to_string().into(),
-                ..Default::default()
-            })),
+        let put = |key: &'static str| v1::PutRequest {
+            key: key.into(),
+            value: round.to_string().into(),
+            ..Default::default()
         };
-        let items = KEYS.map(put).into();
-        let session = Some(writer.next());
-        let batch = v1::BatchRequest { keyspace: KEYSPACE.into(), items, atomic: true, session, ..Default::default() };
-        ask(&world, 1, Op::Write(batch), DEADLINE).await.expect("readers do not stop writers");
+        write_together(&world, &mut writer, KEYS.map(put).map(v1::batch_item::Op::Put)).await;
     }
+}
+
+async fn write_together(world: &World, writer: &mut Writer, writes: impl IntoIterator<Item = v1::batch_item::Op>) {
+    let items = writes.into_iter().map(|op| v1::BatchItem { op: Some(op) }).collect();
+    let session = Some(writer.next());
+    let batch = v1::BatchRequest { keyspace: KEYSPACE.into(), items, atomic: true, session, ..Default::default() };
+    ask(world, 1, Op::Write(batch), DEADLINE).await.expect("readers do not stop writers");
 }
 
 /// The values that a read has found.
@@ -228,6 +236,117 @@ fn a_read_needs_no_quorum_outside_its_range() {
             let found = read(&world, hosts[0], Op::Scan(request)).await.expect("read");
             assert!(found.is_one_moment() && found.values.len() >= 3, "{found:?}");
         }
+    });
+}
+
+/// Tells each node that its disk holds these bytes.
+fn measure_disks(world: &World, kept: u64) {
+    let found = Measured { kept, free: 1 << 40, ..Measured::default() };
+    for life in world.running().into_iter().filter_map(|n| world.life(n)) {
+        life.scope.enter(|| limit_disk(&life.node, &found, Some(DISK_BYTES)));
+    }
+}
+
+/// Makes the memory or the disk of all nodes full.
+async fn fill(world: World, full: ErrorKind) {
+    loop {
+        if full == ErrorKind::MemoryFull {
+            let budgets = Budgets { memory_bytes_max: Some(1), ..Budgets::default() };
+            world.running().into_iter().for_each(|n| world.node(n).resize_memory(&budgets));
+        } else {
+            measure_disks(&world, DISK_BYTES);
+        }
+        sleep(Duration::from_millis(200)).await;
+    }
+}
+
+/// A full cluster takes only deletes. Each of them removes a row in the first partition and one in the last.
+fn rows_that_are_deleted_on_full_nodes_are_one_moment() {
+    const PAIRS: usize = 200;
+    let pair = |number: usize| ["a", "x"].map(|start| format!("{start}{number}"));
+
+    for full in [ErrorKind::MemoryFull, ErrorKind::DiskFull] {
+        simulate(6, Settings::default(), async |world| {
+            let mut writer = form(&world, 3, Layout::Ordered).await;
+            for key in (0..PAIRS).flat_map(pair) {
+                writer.put(KEYSPACE, &key, "0").await;
+            }
+            let mut filling = JoinSet::new();
+            filling.spawn(fill(world.clone(), full));
+            sleep(Duration::from_secs(3)).await;
+            let put = v1::PutRequest { keyspace: KEYSPACE.into(), key: "c".into(), ..Default::default() };
+            assert_eq!(ask(&world, 1, Op::Put(put), DEADLINE).await.expect_err("full").kind(), full);
+
+            let delete_all = async {
+                for keys in (0..PAIRS).map(pair) {
+                    let delete = |key: String| v1::DeleteRequest { key: key.into(), ..Default::default() };
+                    write_together(&world, &mut writer, keys.map(delete).map(v1::batch_item::Op::Delete)).await;
+                }
+            };
+            let read_on = async {
+                let mut at_a_time = 0;
+                for op in all_reads(&v1::ReadOptions::default()).into_iter().cycle().take(60) {
+                    let found = read(&world, 2, op).await.expect("a full cluster answers reads");
+                    assert!(found.is_one_moment() && found.values.len().is_multiple_of(2), "{full:?}: {found:?}");
+                    at_a_time += u64::from(found.reads[0].moment != 0);
+                }
+                assert!(at_a_time > 0, "{full:?}");
+            };
+            tokio::join!(biased; delete_all, read_on);
+        });
+    }
+}
+
+/// Gets busy rows on disks that have room for no history, until an answer is not one moment.
+async fn read_until_torn(world: &World) {
+    let mut load = JoinSet::new();
+    for key in ["a", "h", "x"] {
+        let world = world.clone();
+        let put = v1::PutRequest { keyspace: KEYSPACE.into(), key: key.into(), ..Default::default() };
+        load.spawn(async move {
+            loop {
+                ask(&world, 1, Op::Put(put.clone()), DEADLINE).await.expect("put");
+            }
+        });
+    }
+    let measuring = world.clone();
+    load.spawn(async move {
+        loop {
+            measure_disks(&measuring, DISK_BYTES - DISK_BYTES / 40);
+            sleep(Duration::from_millis(1)).await;
+        }
+    });
+
+    let [_, _, get] = all_reads(&v1::ReadOptions::default());
+    for _ in 0..50 {
+        let found = read(world, 2, get.clone()).await.expect("what 0.7 has answered is answered");
+        assert_eq!(found.values.len(), KEYS.len());
+        if !found.is_one_moment() {
+            return;
+        }
+    }
+    panic!("the history has always sufficed");
+}
+
+fn rows_that_outrun_their_history_are_read_and_reported() {
+    simulate(7, Settings::default(), async |world| {
+        form(&world, 3, Layout::Ordered).await;
+
+        // The reader is far away, so the rows change between its choice of a time and its read.
+        for other in [1, 3] {
+            world.network().shape(NodeId(2), NodeId(other), Shape::delay(Duration::from_millis(20)));
+        }
+        for _ in 0..12 {
+            read_until_torn(&world).await;
+            sleep(Duration::from_secs(1)).await;
+        }
+
+        let finding = async || findings(&world).await.into_iter().find(|finding| finding.kind == Kind::TornReads);
+        let found = format!("{:?}", finding().await.expect("the doctor reports the reads"));
+        assert!(found.contains("HISTORY_COMPACTED"), "{found}");
+
+        sleep(Duration::from_secs(62)).await;
+        assert!(finding().await.is_none());
     });
 }
 

@@ -246,6 +246,10 @@ pub trait Caller: Send + Sync + 'static {
     #[doc(hidden)]
     fn count_moment(&self, _how: &'static str) {}
 
+    /// Also called for such a read if it is not one moment, with the kind of the error that has prevented it.
+    #[doc(hidden)]
+    fn note_torn_read(&self, _error: &str) {}
+
     /// Called with the bytes of each page that the router packs itself. A server counts these bytes until they are
     /// dropped, because it limits the memory that answers take.
     fn hold(&self, bytes: Bytes) -> Bytes {

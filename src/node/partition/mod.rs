@@ -26,6 +26,7 @@ mod queue;
 pub(crate) mod read_rule;
 pub(crate) mod reservations;
 mod room;
+pub(crate) mod torn_reads;
 pub(crate) mod traffic;
 
 use super::{

@@ -30,6 +30,7 @@ impl Kind {
             Self::MemoryLimit => "less memory than the settings assume",
             Self::MemoryShared => "other users of its memory",
             Self::ClientsWait => "clients that wait for memory",
+            Self::TornReads => "strong reads that are not one moment",
             Self::DroppedPurged => "a recent early deletion of a dropped keyspace",
             Self::EtcdRevisionLarge => "a store whose revision has 15 or more digits",
             Self::ChangeStuck => "a split or merge that does not end",
@@ -79,12 +80,12 @@ fn one(view: &View<'_>, fault: Kind) -> Option<Finding> {
     Some(found.on(&nodes))
 }
 
+const MORE_FILES: &str = "Find the program that leaks connections, or allow more open files (ulimit -n, LimitNOFILE=)";
+const RENEW: &str = "Renew it: see \"Renew certificates\" in docs/operate/security.md \
+                     (`meridian docs security#renew-certificates`)";
+
 /// What to do about a fault, and what else to know.
 const fn advice(fault: Kind) -> (&'static str, &'static str) {
-    const MORE_FILES: &str =
-        "Find the program that leaks connections, or allow more open files (ulimit -n, LimitNOFILE=)";
-    const RENEW: &str = "Renew it: see \"Renew certificates\" in docs/operate/security.md \
-                         (`meridian docs security#renew-certificates`)";
     match fault {
         Kind::DiskUnchecked => ("Check the disk and the permissions", "Lost files and a full disk can go unnoticed"),
         Kind::FilesUnusable => (
@@ -136,6 +137,10 @@ const fn advice(fault: Kind) -> (&'static str, &'static str) {
         Kind::ClientsWait => (
             "Let clients send or ask for less at once, or give the node more memory",
             "Small requests of other clients go on; the node's log names the clients that it has disconnected",
+        ),
+        Kind::TornReads => (
+            "Remove the cause: see \"One moment\" in docs/use/history.md (`meridian docs history#one-moment`)",
+            "Such a scan, count or get of many keys can miss a row that moves. With the option `snapshot` it fails instead",
         ),
         Kind::DroppedPurged => (
             "Delete rows, give the nodes more memory or disk space, or add nodes",

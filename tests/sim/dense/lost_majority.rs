@@ -217,7 +217,7 @@ pub(super) async fn outages(world: &World) -> Vec<diagnosis::Finding> {
     findings
 }
 
-pub(super) async fn findings(world: &World) -> Vec<diagnosis::Finding> {
+pub(crate) async fn findings(world: &World) -> Vec<diagnosis::Finding> {
     // No simulated node checks its surroundings, and only a node that has done so tells its faults.
     world.running().into_iter().for_each(|n| world.node(n).set_host_checked());
     sleep(Duration::from_millis(500)).await;

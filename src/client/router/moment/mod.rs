@@ -212,6 +212,7 @@ impl<C: Caller> Router<C> {
                     failed.map_or("DEADLINE_EXCEEDED", |ended| ended.err().map_or("", |error| error.kind().as_str()));
                 tracing::debug!(cause, "a read of several partitions is not one moment");
                 self.caller().count_moment("several");
+                self.caller().note_torn_read(cause);
 
                 // A page of rows that were fetched ahead has no `ReadInfo` to say that.
                 if matches!(&first, Answer::Scan(page) if page.reads.is_empty()) {
