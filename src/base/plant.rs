@@ -254,6 +254,10 @@ bugs! {
     SplitCopiesRecords = "split-copies-records", "intents that do not go with their rows", "the model (rows of another partition)";
     /// A coordinator answers "not applied" before the anchor's log says so.
     ToldBeforeLogged = "told-before-logged", "an abort that only its coordinator knows", "the model (told not applied)";
+    /// An anchor that commits last takes its own time for the version.
+    LastCommitIgnoresTimes = "last-commit-ignores-times", "a version below that of a prepared part", "the model (told another version)";
+    /// An anchor that commits last does not look for an earlier attempt at the same write.
+    LastCommitRepeatsWrite = "last-commit-repeats-write", "a one-phase commit that skips the session", "the model (applied twice)";
     /// The anchor says that a transaction is aborted, and still accepts its `Prepare` afterwards.
     AbortedWithoutRefusal = "aborted-without-refusal", "a status check that leaves no tombstone", "the model (half a commit)";
     /// Nobody ends a transaction whose coordinator is gone.

@@ -1,4 +1,4 @@
-//! Named points between the durable steps of splits, merges, snapshots, moves and recoveries.
+//! Named points between the durable steps of splits, merges, snapshots, moves, recoveries and contended transactions.
 //!
 //! Such a step takes milliseconds, so a fault that comes by the clock rarely hits it. A simulation attaches its faults to these
 //! points instead. It also counts them, and so shows that its plans have reached each one.
@@ -88,6 +88,13 @@ points! {
     RecoveryRead = "recovery/read";
     /// The new replica is durable, and the old one is still stored.
     RecoverySeeded = "recovery/seeded";
+
+    /// A part of a transaction has waited for its turn, and is about to be proposed.
+    TurnBegun = "commit/turn-begun";
+    /// All other parts have voted, and the anchor that commits last knows nothing of the transaction yet.
+    OthersPrepared = "commit/others-prepared";
+    /// That anchor has answered. Neither the client nor the participants know the outcome.
+    AnchorAnswered = "commit/anchor-answered";
 }
 
 /// The time for which a task stays at a point.

@@ -77,6 +77,7 @@ mod command;
 mod condition;
 mod etcd;
 mod extra;
+mod footprint;
 mod item;
 mod lock;
 mod plan;
@@ -103,6 +104,7 @@ pub use etcd::{
     value::{ETCD_REVISION_MAX, etcd_key_value, etcd_revision_of, is_etcd_value},
 };
 pub use extra::Hold;
+pub use footprint::Footprint;
 pub use item::{Action, Item, Lifetime, WriteId};
 pub use lock::{Keys, Lock, TransactionId};
 pub use plan::{Conclusion, Home, Homes, Plan};

@@ -8,7 +8,7 @@ use super::item::Item;
 use super::lock::TransactionId;
 use super::reply::{self, Answer, Committed, Effect, ItemResult, Preview, Refusal, Vote};
 use super::session::SessionLimits;
-use super::step::{Anchor, Caller, Outline, Part, Phase, Prepare, Step, Verdict};
+use super::step::{Anchor, Caller, Outline, Part, Phase, Prepare, PreparedPart, Step, Verdict};
 use bytes::Bytes;
 use meridian_base::key::{KeyspaceId, Layout, PartitionId, Span, Tokens, Version};
 use meridian_base::key::{position, position_of_token, successor};
@@ -150,6 +150,21 @@ impl Plan {
     /// The step that prepares a part.
     #[must_use]
     pub fn prepare(&self, id: TransactionId, part: usize, acknowledged_below: u64) -> Step {
+        self.step(id, part, acknowledged_below, Vec::new())
+    }
+
+    /// The step that prepares part 0 and commits. `votes` is as for [`Self::conclude`]. `None` unless all other parts are prepared.
+    #[must_use]
+    pub fn commit(&self, id: TransactionId, acknowledged_below: u64, votes: &[Option<Vote>]) -> Option<Step> {
+        let prepared = |vote: &Option<Vote>| match vote {
+            Some(Vote::Prepared { at, previews }) => Some(PreparedPart { at: *at, previews: previews.clone() }),
+            _ => None,
+        };
+        let others = votes[1..].iter().map(prepared).collect::<Option<Vec<_>>>()?;
+        (!others.is_empty() && !self.is_torn()).then(|| self.step(id, 0, acknowledged_below, others))
+    }
+
+    fn step(&self, id: TransactionId, part: usize, acknowledged_below: u64, others: Vec<PreparedPart>) -> Step {
         let (first, Share { checks, items, .. }) = (&self.outline.parts[0], &self.shares[part]);
         let prepare = Prepare {
             part: part as u32,
@@ -158,6 +173,7 @@ impl Plan {
             checks: checks.clone(),
             items: items.clone(),
             outline: (part == 0).then(|| self.outline.clone()),
+            others,
         };
         Step { id, position: self.outline.parts[part].head.clone(), phase: Phase::Prepare(prepare) }
     }

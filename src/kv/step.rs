@@ -15,11 +15,20 @@
 //! part is prepared, all rows are as they were read and all are locked. That is one moment within the client's call, so
 //! transactions are strictly serializable. Clocks only choose the version.
 //!
+//! If a row of the anchor is busy, the anchor *commits last*. Its `Prepare` then has the votes of all others, and is also the
+//! `Decide`. So that row is never locked, and its writes share log entries. The client waits for a second round.
+//!
+//! ```text
+//! coordinator ─┬─► participant 1: Prepare ─┬─► anchor: Prepare with their votes ──► committed. The client is told
+//!              └─► participant 2: Prepare ─┘
+//! ```
+//!
 //! Rules:
 //! 1. A transaction is committed only if all parts have prepared. Nobody sends `Finish` or answers "not applied" before the
-//!    anchor's log has the outcome, or has refused part 0.
-//! 2. The coordinator may abort at will until it has told the client. Any other leader of the anchor first sends `Cancel` to
-//!    the participants. If all are prepared, it commits, because the client may have been told.
+//!    anchor's log has the outcome, or has refused part 0, unless part 0 was never proposed.
+//! 2. The coordinator may abort at will until it has told the client, or has sent the votes to the anchor. Any other leader of
+//!    the anchor first sends `Cancel` to the participants.
+//!    If all are prepared, it commits, because the client may have been told.
 //! 3. The anchor forgets a committed transaction only when all partitions that have its rows now have confirmed.
 //! 4. A part is judged once. It has a sequence in the session table, which the first `Prepare`, `Cancel` or `Decide` uses
 //!    up. So "no record" is a final answer. A participant learns the outcome by sending `Cancel` for part 0.
@@ -33,7 +42,7 @@ use super::codec::{DecodeError, Reader, VARINT_BYTES_MAX, copy, index, list, opt
 use super::codec::{put_bytes, put_list, put_option, put_span, put_u64, put_varint};
 use super::item::{Item, WriteId, decode_items, encode_items};
 use super::lock::TransactionId;
-use super::reply::{self, Answer};
+use super::reply::{self, Answer, Preview};
 use bytes::Bytes;
 use meridian_base::key::{KeyspaceId, Span, Version};
 
@@ -82,6 +91,15 @@ pub struct Prepare {
     pub items: Vec<Item>,
     /// In part 0: what the anchor must know to end the transaction without the coordinator.
     pub outline: Option<Outline>,
+    /// In part 0, if it commits last: the votes of all other parts. Needs feature level 8.
+    pub(super) others: Vec<PreparedPart>,
+}
+
+/// The content of a vote [`Prepared`](super::Vote::Prepared).
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(super) struct PreparedPart {
+    pub(super) at: Version,
+    pub(super) previews: Vec<Preview>,
 }
 
 /// The first row that a transaction writes.
@@ -139,6 +157,8 @@ const PREPARE: u8 = 1;
 const CANCEL: u8 = 2;
 const DECIDE: u8 = 3;
 const FINISH: u8 = 4;
+/// A `Prepare`, followed by the votes of the other parts. Needs feature level 8.
+const PREPARE_LAST: u8 = 5;
 
 /// Most bytes of the numbers and flags in a step, and in one part of an outline.
 const NUMBERS_BYTES_MAX: usize = 16 * VARINT_BYTES_MAX;
@@ -148,6 +168,12 @@ fn put_version(version: &Version, out: &mut Vec<u8>) {
 }
 
 impl Step {
+    /// Whether the step prepares part 0 and commits the transaction. It leaves no lock.
+    #[must_use]
+    pub fn commits_last(&self) -> bool {
+        matches!(&self.phase, Phase::Prepare(prepare) if !prepare.others.is_empty())
+    }
+
     /// Whether the step prepares a part that writes one of these keys, or that reads one if `or_reads` is set.
     #[must_use]
     pub fn would_lock(&self, keys: &Span, or_reads: bool) -> bool {
@@ -163,7 +189,8 @@ impl Step {
     pub(super) fn head_bytes_max(&self) -> usize {
         let content = match &self.phase {
             Phase::Prepare(prepare) => {
-                prepare.anchor.position.len() + prepare.outline.as_ref().map_or(0, Outline::bytes)
+                let others: usize = prepare.others.iter().map(PreparedPart::bytes_max).sum();
+                prepare.anchor.position.len() + prepare.outline.as_ref().map_or(0, Outline::bytes) + others
             }
             Phase::Decide(Verdict { answer: Some((_, answer)), .. }) => reply::heap_bytes(answer) as usize,
             Phase::Decide(_) | Phase::Cancel { .. } | Phase::Finish { .. } => 0,
@@ -193,14 +220,17 @@ impl Step {
         self.id.encode(out);
         put_bytes(out, &self.position);
         match &self.phase {
-            Phase::Prepare(Prepare { part, acknowledged_below, anchor, checks, items, outline }) => {
-                out.push(PREPARE);
+            Phase::Prepare(Prepare { part, acknowledged_below, anchor, checks, items, outline, others }) => {
+                out.push(if others.is_empty() { PREPARE } else { PREPARE_LAST });
                 put_varint(out, (*part).into());
                 put_varint(out, *acknowledged_below);
                 anchor.encode(out);
                 checks.encode(out);
                 encode_items(items, out);
                 put_option(out, outline.as_ref(), Outline::encode);
+                if !others.is_empty() {
+                    put_list(out, others, PreparedPart::encode);
+                }
             }
             Phase::Cancel { part } => {
                 out.push(CANCEL);
@@ -223,13 +253,14 @@ impl Step {
     pub(super) fn read(reader: &mut Reader<'_>, buffer: &Bytes) -> Result<Self, DecodeError> {
         let (id, position) = (TransactionId::decode(reader)?, copy(reader)?);
         let phase = match reader.u8()? {
-            PREPARE => Phase::Prepare(Prepare {
+            kind @ (PREPARE | PREPARE_LAST) => Phase::Prepare(Prepare {
                 part: index(reader)?,
                 acknowledged_below: reader.varint()?,
                 anchor: Anchor::decode(reader)?,
                 checks: Checks::decode(reader, buffer)?,
                 items: decode_items(reader, buffer)?,
                 outline: option(reader, Outline::decode)?,
+                others: if kind == PREPARE_LAST { list(reader, PreparedPart::decode)? } else { Vec::new() },
             }),
             CANCEL => Phase::Cancel { part: index(reader)? },
             DECIDE => Phase::Decide(Verdict {
@@ -243,6 +274,22 @@ impl Step {
             _ => return reader.fail("an unknown step of a transaction"),
         };
         Ok(Self { id, position, phase })
+    }
+}
+
+impl PreparedPart {
+    fn bytes_max(&self) -> usize {
+        let previous_bytes: u64 = self.previews.iter().map(Preview::previous_bytes).sum();
+        6 * VARINT_BYTES_MAX * (self.previews.len() + 1) + previous_bytes as usize
+    }
+
+    fn encode(&self, out: &mut Vec<u8>) {
+        put_u64(out, self.at);
+        put_list(out, &self.previews, Preview::encode);
+    }
+
+    fn decode(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
+        Ok(Self { at: reader.u64()?, previews: list(reader, Preview::decode)? })
     }
 }
 

@@ -72,11 +72,13 @@ const REVERSION: &str = "panic: follower log reversion";
 
 /// These bugs need orders of messages that a whole cluster produces too rarely. The model of transactions in
 /// `src/kv/tests/protocol.rs` detects them.
-const IN_MODEL: [Bug; 5] = [
+const IN_MODEL: [Bug; 7] = [
     Bug::SharedLockIgnored,
     Bug::LatePrepareAccepted,
     Bug::SplitCopiesRecords,
     Bug::ToldBeforeLogged,
+    Bug::LastCommitIgnoresTimes,
+    Bug::LastCommitRepeatsWrite,
     Bug::AbortedWithoutRefusal,
 ];
 
@@ -230,6 +232,8 @@ fn provocation(bug: Bug) -> Provocation {
         | Bug::LatePrepareAccepted
         | Bug::SplitCopiesRecords
         | Bug::ToldBeforeLogged
+        | Bug::LastCommitIgnoresTimes
+        | Bug::LastCommitRepeatsWrite
         | Bug::AbortedWithoutRefusal) => {
             unreachable!("{bug:?} is in the list of the model")
         }

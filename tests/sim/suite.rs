@@ -58,6 +58,7 @@ pub(crate) fn trials() -> Vec<Trial> {
         catching_up::SCENARIOS,
         checks::SCENARIOS,
         clocks::SCENARIOS,
+        dense::contention::SCENARIOS,
         damage::SCENARIOS,
         dense::scenarios::SCENARIOS,
         disconnects::SCENARIOS,

@@ -6,6 +6,8 @@
 //! | a record | the same vote | the same vote | the record ends | the record ends |
 //! | a committed transaction, at the anchor | `Committed` | `Committed` | `Committed` | `Finished` |
 //! | nothing; the sequence is used | `Over` | `Over` | `Over` | `Finished` |
+//!
+//! A `Prepare` that commits last is a `Prepare` and a `Decide` without anything between them.
 
 use super::{
     Store,
@@ -19,7 +21,7 @@ use crate::{
     reply::{Answer, Effect, ItemResult, Preview, Refusal, Vote},
     session::SESSION_AHEAD_MAX_MS,
     state::State,
-    step::{Caller, Phase, Prepare, Step, Verdict},
+    step::{Caller, Phase, Prepare, PreparedPart, Step, Verdict},
 };
 use bytes::Bytes;
 use meridian_base::{
@@ -35,7 +37,11 @@ impl Store {
         match &step.phase {
             Phase::Prepare(prepare) => match self.vote_of(id, prepare.part) {
                 Some(vote) => Ok(vote),
-                None => self.prepare(step, prepare),
+                None => {
+                    let vote = self.prepare(step, prepare)?;
+                    self.commit_if_last(id, prepare, &vote)?;
+                    Ok(vote)
+                }
             },
             Phase::Cancel { part } => Ok(self.vote_of(id, *part).unwrap_or_else(|| {
                 if *part != 0 || !planted(Bug::AbortedWithoutRefusal) {
@@ -93,7 +99,7 @@ impl Store {
     }
 
     fn prepare(&mut self, step: &Step, prepare: &Prepare) -> Result<Vote, Refusal> {
-        let Prepare { part, acknowledged_below, anchor, checks, items, outline } = prepare;
+        let Prepare { part, acknowledged_below, anchor, checks, items, outline, others } = prepare;
         items.iter().try_for_each(|item| self.state.bounds.check(&item.key))?;
         checks.check_owned(&self.state.bounds)?;
         if !self.use_sequence(&step.id.of_part(*part, *acknowledged_below)) && !planted(Bug::LatePrepareAccepted) {
@@ -101,6 +107,7 @@ impl Store {
         }
         if let Some(caller) = outline.as_ref().and_then(|outline| outline.caller.as_ref())
             && let Some(answer) = self.recall_caller(caller)?
+            && (others.is_empty() || !planted(Bug::LastCommitRepeatsWrite))
         {
             return Ok(Vote::Answered(answer));
         }
@@ -144,6 +151,19 @@ impl Store {
             self.state.records.coordinate(step.id, coordination);
         }
         Ok(Vote::Prepared { at, previews })
+    }
+
+    /// Decides a transaction whose anchor has just prepared the last part. The coordinator derives the same verdict from the vote.
+    fn commit_if_last(&mut self, id: TransactionId, prepare: &Prepare, vote: &Vote) -> Result<(), Refusal> {
+        let is_last = !prepare.others.is_empty() && matches!(vote, Vote::Prepared { .. });
+        let Some(outline) = prepare.outline.as_ref().filter(|_| is_last) else { return Ok(()) };
+
+        let vote_of = |other: &PreparedPart| {
+            let at = if planted(Bug::LastCommitIgnoresTimes) { 0 } else { other.at };
+            Vote::Prepared { at, previews: other.previews.clone() }
+        };
+        let votes: Vec<_> = [vote.clone()].into_iter().chain(prepare.others.iter().map(vote_of)).map(Some).collect();
+        self.decide_outcome(id, &outline.succeed(&votes).unwrap_or_default()).map(drop)
     }
 
     fn preview(&self, item: &Item, edit: Option<&Edit<'_>>) -> Preview {

@@ -1,6 +1,7 @@
 //! A model of transactions over several partitions: real stores and real decisions, and a network that does its worst.
 //!
-//! A client sends the same write several times. Coordinators, their successors and participants act in random order.
+//! A client sends the same write several times, and in some attempts the anchor commits last.
+//! Coordinators, their successors and participants act in random order.
 //! Their steps are late, lost and repeated, and partitions are split and merged meanwhile. In the end the write must be
 //! applied once or not at all, as the client was told, and no lock may be left.
 
@@ -34,6 +35,8 @@ struct Attempt {
     id: TransactionId,
     plan: Plan,
     votes: Vec<Option<Vote>>,
+    /// Whether the anchor is to commit last, and has not been asked yet.
+    anchor_waits: bool,
     concluded: Option<Conclusion>,
     /// What a successor has heard.
     cancelled: Vec<Option<Vote>>,
@@ -105,11 +108,14 @@ impl World {
         let plan = Plan::new(&self.write, &homes, 1, locate).unwrap();
         let (number, parts) = (self.attempts.len(), plan.outline.parts.len());
         let id = TransactionId { session: 100 + number as u128, opened: version_at(START_MS), sequence: 1 };
-        self.steps.extend((0..parts).map(|part| (Sender::Coordinator(number, part), plan.prepare(id, part, 0))));
+        let anchor_waits = parts > 1 && self.draw(2) == 0;
+        let asked = usize::from(anchor_waits)..parts;
+        self.steps.extend(asked.map(|part| (Sender::Coordinator(number, part), plan.prepare(id, part, 0))));
         self.attempts.push(Attempt {
             id,
             plan,
             votes: vec![None; parts],
+            anchor_waits,
             concluded: None,
             cancelled: vec![None; parts],
         });
@@ -146,6 +152,7 @@ impl World {
         match sender {
             Sender::Coordinator(attempt, part) => {
                 self.attempts[attempt].votes[part].get_or_insert(vote);
+                self.ask_anchor_last(attempt);
                 if self.attempts[attempt].votes.iter().all(Option::is_some) {
                     self.conclude(attempt);
                 }
@@ -175,11 +182,23 @@ impl World {
         }
     }
 
+    fn ask_anchor_last(&mut self, attempt: usize) {
+        let Attempt { id, plan, votes, anchor_waits, .. } = &mut self.attempts[attempt];
+        if *anchor_waits && votes[1..].iter().all(Option::is_some) {
+            *anchor_waits = false;
+            let step = plan.commit(*id, 0, votes).unwrap_or_else(|| plan.prepare(*id, 0, 0));
+            self.steps.push((Sender::Coordinator(attempt, 0), step));
+        }
+    }
+
     /// The coordinator has all votes, or does not wait any longer.
     fn conclude(&mut self, attempt: usize) {
         let found = &mut self.attempts[attempt];
         if found.concluded.is_some() {
             return;
+        }
+        if std::mem::take(&mut found.anchor_waits) {
+            found.votes[0] = Some(Vote::Wanted);
         }
         match found.concluded.insert(found.plan.conclude(&found.votes)).clone() {
             Conclusion::Commit(verdict, answer) => {
@@ -357,6 +376,8 @@ fn each_rule_is_needed() {
         RecordRemovedEarly,
         SplitCopiesRecords,
         ToldBeforeLogged,
+        LastCommitIgnoresTimes,
+        LastCommitRepeatsWrite,
         AbortedWithoutRefusal,
         LostCoordinatorIgnored,
         SnapshotWithoutRecords,

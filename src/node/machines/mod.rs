@@ -2,6 +2,7 @@
 
 pub(crate) mod hold_users;
 pub(crate) mod lock_waits;
+pub(crate) mod prepare_queue;
 mod trail;
 pub(crate) mod watchers;
 

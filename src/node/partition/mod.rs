@@ -272,6 +272,13 @@ impl Partition {
         self.group.read(|machine, _| returned.map(|item| machine.store().row_bytes(&item.key)).sum())
     }
 
+    /// The row for which most transactions wait at this replica, and their number.
+    #[must_use]
+    pub fn busiest_row(&self) -> Option<(bytes::Bytes, usize)> {
+        let rows = [self.lock_waits().queue().busiest(), self.reservations.busiest()];
+        rows.into_iter().flatten().max_by_key(|(_, waiters)| *waiters)
+    }
+
     /// Writes everything in as few entries as possible, and waits until they are applied. Returns one result per write,
     /// in order. The writes are independent: one may succeed while another fails. A write whose row is locked waits for a
     /// while, and is proposed again.

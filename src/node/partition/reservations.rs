@@ -3,6 +3,9 @@
 //! Of many transactions that read a row at once, one can write it. The others have cost as much, and have to run again. So
 //! a transaction that has lost *reserves* the row: it reads it when those before it have had their turns.
 //!
+//! A turn is short, because its owner may be dead. An owner that comes back has lost again, perhaps because it is slow. Its next
+//! turn is twice as long as its last run.
+//!
 //! A reservation is only advice. It is not in the log, it refuses no write, and the checks at the commit still decide. So
 //! a new leader, a split or an older node only cost another run.
 //!
@@ -32,8 +35,12 @@ use tokio::{
     time::{Instant, sleep_until, timeout_at},
 };
 
-/// Longest turn, besides the round trips of a read and a write. A slow or dead client delays the others by this much.
-const TURN_MAX: Duration = Duration::from_millis(50);
+/// The first turn of an owner, besides the round trips of a read and a write. A dead client delays the others by this much.
+const FIRST_TURN: Duration = Duration::from_millis(50);
+/// The longest turn, besides these round trips.
+const TURN_MAX: Duration = Duration::from_secs(1);
+/// The beginnings of this many turns are remembered at least, and of twice as many at most.
+const REMEMBERED_TURNS: usize = 1_024;
 /// Most reserved rows of a partition.
 const ROWS_MAX: usize = 4_096;
 /// Most waiting requests of a partition: a quarter of those that one pipeline executes, so that commits find room.
@@ -52,15 +59,48 @@ struct State {
     /// Each queue has a task that ends its turns, and removes it.
     queues: BTreeMap<Bytes, Queue>,
     waiting: usize,
-    /// What a turn gets besides [`TURN_MAX`].
+    turns: Turns,
+}
+
+/// Chooses the length of each turn.
+#[derive(Debug, Default)]
+struct Turns {
+    /// What a turn gets for round trips.
     extra_time: Duration,
+    /// When owners have last got their turns at rows: the newer half, and the older one.
+    began: [BTreeMap<(u64, u64), Instant>; 2],
+}
+
+impl Turns {
+    /// The length of the turn for which an owner asks now.
+    fn length(&self, key: &[u8], owner: u64) -> Duration {
+        let last = self.began.iter().find_map(|half| half.get(&(owner, kv::fingerprint(key))));
+        last.map_or(FIRST_TURN, |began| (2 * began.elapsed()).clamp(FIRST_TURN, TURN_MAX)) + self.extra_time
+    }
+
+    /// Begins a turn. Returns its owner and its end.
+    fn begin(&mut self, key: &[u8], owner: u64, length: Duration) -> (u64, Instant) {
+        if self.began[0].len() >= REMEMBERED_TURNS {
+            self.began[1] = std::mem::take(&mut self.began[0]);
+        }
+        let now = Instant::now();
+        self.began[0].insert((owner, kv::fingerprint(key)), now);
+        (owner, now + length)
+    }
+}
+
+#[derive(Debug)]
+struct NextOwner {
+    owner: u64,
+    length: Duration,
+    begin: oneshot::Sender<()>,
 }
 
 #[derive(Debug, Default)]
 struct Queue {
     /// The owner whose turn it is, and its end. Without one, nobody waits.
     turn: Option<(u64, Instant)>,
-    waiting: VecDeque<(u64, oneshot::Sender<()>)>,
+    waiting: VecDeque<NextOwner>,
 }
 
 impl State {
@@ -69,10 +109,10 @@ impl State {
         let Some(queue) = self.queues.get_mut(key).filter(|queue| queue.turn.is_some_and(is_over)) else { return };
         queue.turn = None;
         while queue.turn.is_none()
-            && let Some((owner, begin)) = queue.waiting.pop_front()
+            && let Some(NextOwner { owner, length, begin }) = queue.waiting.pop_front()
         {
             self.waiting -= 1;
-            queue.turn = begin.send(()).ok().map(|()| (owner, Instant::now() + TURN_MAX + self.extra_time));
+            queue.turn = begin.send(()).ok().map(|()| self.turns.begin(key, owner, length));
         }
     }
 }
@@ -80,7 +120,7 @@ impl State {
 impl Reservations {
     /// Sets the round trip to the quorum. The client of a turn may be as far away, and needs the quorum twice.
     pub(super) fn set_round_trip(&self, round_trip: Duration) {
-        self.state.lock().extra_time = 4 * round_trip;
+        self.state.lock().turns.extra_time = 4 * round_trip;
     }
 
     /// Waits for the turn of `owner`, at most `until` then. Returns whether it has begun.
@@ -93,7 +133,7 @@ impl Reservations {
 
     /// Joins the queue of a row. The error means that there is nothing to wait for, and says whether `owner` has its turn.
     fn join(self: &Arc<Self>, key: &[u8], owner: u64) -> Result<oneshot::Receiver<()>, bool> {
-        let State { queues, waiting, extra_time } = &mut *self.state.lock();
+        let State { queues, waiting, turns } = &mut *self.state.lock();
         if !queues.contains_key(key) && queues.len() < ROWS_MAX {
             // A copy: a slice would keep the whole message in memory.
             let key = Bytes::copy_from_slice(key);
@@ -102,19 +142,21 @@ impl Reservations {
             env::spawn(Arc::clone(self).limit_turns(key));
         }
         let queue = queues.get_mut(key).ok_or(false)?;
-        let (current, _) = *queue.turn.get_or_insert_with(|| (owner, Instant::now() + TURN_MAX + *extra_time));
+        let length = turns.length(key, owner);
+        let (current, _) = *queue.turn.get_or_insert_with(|| turns.begin(key, owner, length));
         if current == owner || *waiting >= WAITING_MAX {
             return Err(current == owner);
         }
         let (begin, begun) = oneshot::channel();
-        queue.waiting.push_back((owner, begin));
+        queue.waiting.push_back(NextOwner { owner, length, begin });
         *waiting += 1;
         Ok(begun)
     }
 
     async fn limit_turns(self: Arc<Self>, key: Bytes) {
         while let Some(end) = self.next_end(&key) {
-            sleep_until(end).await;
+            // A long turn can end early, and a short one can follow.
+            sleep_until(end.min(Instant::now() + FIRST_TURN)).await;
         }
     }
 
@@ -142,6 +184,16 @@ impl Reservations {
     pub fn is_reserved(&self, key: &[u8], owner: u64) -> bool {
         let turn = || self.state.lock().queues.get(key)?.turn;
         self.is_any() && turn().is_some_and(|(current, _)| current != owner)
+    }
+
+    /// The row for which most owners wait, and their number.
+    pub(super) fn busiest(&self) -> Option<(Bytes, usize)> {
+        if !self.is_any() {
+            return None;
+        }
+        let state = self.state.lock();
+        let (key, queue) = state.queues.iter().max_by_key(|(_, queue)| queue.waiting.len())?;
+        Some((key.clone(), queue.waiting.len()))
     }
 
     /// Whether a row is reserved, or was a moment ago.
@@ -189,7 +241,7 @@ mod tests {
         let reserve =
             async |owner, ms| (rows.reserve(KEY, owner, began + Duration::from_millis(ms)).await, began.elapsed());
         let released = async {
-            sleep(TURN_MAX / 5).await;
+            sleep(FIRST_TURN / 5).await;
             rows.release(KEY, 2);
             assert!(rows.is_reserved(KEY, 2) && !rows.is_reserved(KEY, 1) && !rows.is_reserved(b"cold", 2));
             rows.release(KEY, 1);
@@ -198,14 +250,32 @@ mod tests {
             tokio::join!(biased; reserve(1, 900), reserve(2, 900), reserve(3, 20), reserve(4, 900), released);
         let expected = [(true, 0), (true, 10), (false, 20), (true, 60)];
         assert_eq!([first, second, impatient, last].map(|(has_turn, at)| (has_turn, at.as_millis())), expected);
-        sleep(2 * TURN_MAX).await;
+        sleep(2 * FIRST_TURN).await;
         assert!(!rows.is_any() && rows.state.lock().waiting == 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_owner_that_comes_back_gets_twice_the_time_of_its_last_run() {
+        for (run_ms, turn_ms) in [(10, 50), (100, 200), (700, 1_000)] {
+            let rows = Arc::<Reservations>::default();
+            let reserve = async |owner| assert!(rows.reserve(KEY, owner, Instant::now() + 2 * TURN_MAX).await);
+            reserve(1).await;
+            sleep(Duration::from_millis(run_ms)).await;
+            rows.release(KEY, 1);
+
+            reserve(1).await;
+            let began = Instant::now();
+            reserve(2).await;
+            assert_eq!(began.elapsed().as_millis(), turn_ms);
+            reserve(3).await;
+            assert_eq!(began.elapsed().as_millis(), turn_ms + 50);
+        }
     }
 
     #[tokio::test(start_paused = true)]
     async fn rows_and_waiting_requests_are_bounded() {
         let rows = Arc::<Reservations>::default();
-        let at_once = |key: &[u8], owner| rows.reserve(key, owner, Instant::now() + TURN_MAX).now_or_never();
+        let at_once = |key: &[u8], owner| rows.reserve(key, owner, Instant::now() + FIRST_TURN).now_or_never();
         assert_eq!([at_once(KEY, 1), at_once(KEY, 1)], [Some(true); 2], "a repeated request keeps its turn");
         assert!((0..WAITING_MAX).all(|_| at_once(KEY, 2).is_none()));
         assert_eq!(at_once(KEY, 2), Some(false));

@@ -120,6 +120,19 @@ pub(crate) struct Condition {
     /// The progress of splits and moves, if it leads the placement driver.
     #[prost(message, optional, tag = "73")]
     pub(crate) rebalancing: Option<Rebalancing>,
+    /// Rows for which many transactions wait in the partitions that it leads.
+    #[prost(message, repeated, tag = "80")]
+    pub(crate) busy_rows: Vec<BusyRow>,
+}
+
+/// A row for which many transactions wait.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(crate) struct BusyRow {
+    #[prost(uint64, tag = "1")]
+    pub(crate) partition: u64,
+    /// The beginning of its key.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub(crate) key: bytes::Bytes,
 }
 
 /// A [`Progress`].

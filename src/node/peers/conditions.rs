@@ -175,11 +175,24 @@ impl Conditions {
     /// The names without a user that have lately used the default store of etcd's API, at any node.
     pub(crate) fn unknown_names(&self) -> BTreeSet<String> {
         let mut names = BTreeSet::new();
-        let mut add = |condition: &Condition| names.extend(condition.unknown_names.keys().cloned());
-        add(&self.own.lock());
-        self.others.lock().values().filter(|(at, _)| at.elapsed() < REMEMBERED).for_each(|(_, told)| add(told));
-        self.hearsay.for_each(|news| news.condition.iter().for_each(&mut add));
+        self.for_each_recent(|condition| names.extend(condition.unknown_names.keys().cloned()));
         names
+    }
+
+    /// The rows for which many transactions wait, at any node.
+    pub(crate) fn busy_rows(&self) -> BTreeMap<PartitionId, bytes::Bytes> {
+        let mut rows = BTreeMap::new();
+        self.for_each_recent(|condition| {
+            rows.extend(condition.busy_rows.iter().map(|row| (PartitionId(row.partition), row.key.clone())));
+        });
+        rows
+    }
+
+    /// Calls `look` with the condition of this node, and with those that it has lately heard of.
+    fn for_each_recent(&self, mut look: impl FnMut(&Condition)) {
+        look(&self.own.lock());
+        self.others.lock().values().filter(|(at, _)| at.elapsed() < REMEMBERED).for_each(|(_, told)| look(told));
+        self.hearsay.for_each(|news| news.condition.iter().for_each(&mut look));
     }
 
     /// For each group, the members that its leader has lately found behind.

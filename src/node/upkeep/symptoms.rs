@@ -1,7 +1,9 @@
-//! Looks for a hung disk, full links, a far quorum, frequent elections, waiting snapshots, stuck splits and torn reads on this
-//! node. It puts them into the node's condition, its metrics and its log.
+//! Looks for a hung disk, full links, a far quorum, frequent elections, waiting snapshots, stuck splits, torn reads and busy
+//! rows on this node. It puts them into the node's condition, its metrics and its log.
 //!
 //! The condition gets only values that stay the same while a symptom lasts, because each change is news in a large cluster.
+
+mod busy_rows;
 
 use super::settings;
 use crate::{
@@ -75,6 +77,7 @@ pub(super) struct Symptoms {
     /// The nodes whose links are in the metrics.
     published: BTreeSet<NodeId>,
     stuck_changes: StuckChanges,
+    busy_rows: busy_rows::BusyRows,
 }
 
 impl Symptoms {
@@ -91,6 +94,7 @@ impl Symptoms {
             look_at_snapshots(node);
             self.stuck_changes.look(node);
             look_at_reads(node);
+            self.busy_rows.look(node);
             settings::publish(node);
             settings::follow_leases(node, partners);
             node.conditions.update(Condition::expire_unknown_names);

@@ -235,6 +235,8 @@ kinds! {
     /// A check cannot be made. Let the node read `/proc` and its control group, or reissue a CA of X.509 version 1 as version 3.
     CheckFailed = "check_failed", "host-checks.md#checks-of-the-host", Warning => alert("MeridianCheckFailed", "5m");
 
+    /// Eight or more transactions have been waiting for one row for several seconds.
+    BusyRow = "busy_row", "../use/transactions.md#hot-rows", Warning => None;
     /// A keyspace lacks rows after a recovery or an unfinished restore. This is an outage if it refuses calls.
     KeyspaceIncomplete = "keyspace_incomplete", "restore.md#incomplete-keyspaces",
         Outage | Warning => alert("MeridianKeyspaceIncomplete", "1h");

@@ -2,7 +2,7 @@
 //!
 //! Invariant: gathering reads only what this node knows. It sends no message, so it needs no leader and wakes no group.
 
-use super::{backups, crossings, restores, upgrade};
+use super::{backups, busy_rows, crossings, restores, upgrade};
 use crate::{Process, access::Sender};
 use meridian_base::{error::Error, key::NodeId};
 use meridian_node::{self as node, Node};
@@ -35,6 +35,7 @@ pub(crate) fn gather(process: &Process, node: &Node, sender: &Sender, lost: &BTr
     found.findings.extend(restores::findings(&map, sender));
     found.findings.extend(backups::findings(&map, sender, node.now_ms()));
     found.findings.extend(crossings::findings(map.users(), &node.unknown_etcd_names(), sender));
+    found.findings.extend(busy_rows::findings(node, sender));
     found.findings.extend(upgrade::reminder(node));
     found.findings.extend(process.openness_warnings());
     found.findings.sort_by_key(|finding| finding.level);

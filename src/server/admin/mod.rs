@@ -4,6 +4,7 @@
 
 pub(crate) mod alter;
 pub(crate) mod backups;
+mod busy_rows;
 mod create;
 mod crossings;
 mod dispatch;

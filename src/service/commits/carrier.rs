@@ -4,10 +4,11 @@
 
 use super::{
     bundles::{Bundles, Target},
-    messages::Voted,
-    messages::unanswered,
+    contention::BusyRows,
+    messages::{StepRequest, Voted, unanswered},
     participant::{self, Urgency},
     running::Running,
+    waiting::{self, Queueing},
 };
 use futures_util::future::join_all;
 use meridian_base::{
@@ -41,6 +42,7 @@ pub(crate) struct Carrier {
     pub(super) node: Arc<Node>,
     pub(super) running: Arc<Running>,
     pub(super) bundles: Bundles,
+    pub(super) busy_rows: BusyRows,
 }
 
 /// The keyspace of a step.
@@ -52,11 +54,13 @@ pub(super) struct Destination<'a> {
     /// Positions that must all lie in the partition.
     pub(super) within: Option<&'a Span>,
     pub(super) urgency: Urgency,
+    /// For a `Prepare` that waits for locked rows.
+    pub(super) queueing: Option<Queueing>,
 }
 
 impl Destination<'_> {
     pub(super) const fn of(keyspace: KeyspaceId, map_version: u64) -> Self {
-        Self { keyspace, map_version, within: None, urgency: Urgency::Now }
+        Self { keyspace, map_version, within: None, urgency: Urgency::Now, queueing: None }
     }
 }
 
@@ -86,7 +90,7 @@ impl Carrier {
                     let node = leader.filter(|leader| failed != Some(*leader)).unwrap_or_else(member);
                     failed = Some(node);
                     let target = Target { node, partition: partition.id, urgency: to.urgency };
-                    match self.ask_while_leading(target, &step, deadline).await {
+                    match self.ask_while_leading(target, &step, to.queueing, deadline).await {
                         Ok(voted) => return Ok(voted),
                         Err(error) => error,
                     }
@@ -105,12 +109,18 @@ impl Carrier {
     }
 
     /// Asks one node, and waits for as long as it is alive, leads and has a quorum.
-    async fn ask_while_leading(&self, to: Target, step: &Step, deadline: Instant) -> Result<Voted, Error> {
+    async fn ask_while_leading(
+        &self,
+        to: Target,
+        step: &Step,
+        queueing: Option<Queueing>,
+        deadline: Instant,
+    ) -> Result<Voted, Error> {
         let Target { node, partition: id, .. } = to;
         let routing = self.node.routing();
         let liveness = self.node.liveness();
         let leader_before = routing.leader(id);
-        let mut asked = pin!(self.ask(to, step, deadline));
+        let mut asked = pin!(self.ask(to, step, queueing, deadline));
         loop {
             if let Ok(answer) = timeout(NODE_CHECK_EVERY, &mut asked).await {
                 return answer;
@@ -125,14 +135,33 @@ impl Carrier {
         }
     }
 
-    async fn ask(&self, to: Target, step: &Step, deadline: Instant) -> Result<Voted, Error> {
+    async fn ask(
+        &self,
+        to: Target,
+        step: &Step,
+        queueing: Option<Queueing>,
+        deadline: Instant,
+    ) -> Result<Voted, Error> {
         if to.node == self.node.id() {
-            return Box::pin(self.execute(to.partition, step.clone(), to.urgency, deadline)).await;
+            return Box::pin(self.execute(to.partition, step.clone(), to.urgency, queueing, deadline)).await;
         }
         if !self.node.liveness().may_answer(to.node) {
             return Err(unanswered(to.node, &"no contact"));
         }
-        self.bundles.send(&self.node, to, step, deadline).await
+        let Some(Queueing { since, until }) = queueing else {
+            return self.bundles.send(&self.node, to, step, deadline).await;
+        };
+
+        // It would hold back the other votes of a bundle.
+        let wait_ms = until.saturating_duration_since(Instant::now()).as_millis() as u32;
+        let request = StepRequest {
+            partition: to.partition.0,
+            step: step.encode(),
+            waits_since: since,
+            wait_ms,
+            ..Default::default()
+        };
+        Box::pin(request.send(&self.node, to.node, deadline)).await?.into_voted(to.node, to.partition)
     }
 
     /// The replica of a partition on this node.
@@ -149,6 +178,7 @@ impl Carrier {
         id: PartitionId,
         step: Step,
         urgency: Urgency,
+        queueing: Option<Queueing>,
         deadline: Instant,
     ) -> Result<Voted, Error> {
         let partition = self.replica(id)?;
@@ -156,7 +186,12 @@ impl Carrier {
         if step.phase == (Phase::Cancel { part: 0 }) && partition.group().is_leader() && self.running.has(step.id) {
             return Ok(Voted::at_once(Vote::Wanted, id, &self.node));
         }
-        participant::propose(&self.node, &partition, step, urgency, deadline).await
+        match queueing {
+            Some(queueing) => {
+                Box::pin(waiting::prepare_in_turn(&self.node, &partition, step, queueing, deadline)).await
+            }
+            None => participant::propose(&self.node, &partition, step, urgency, deadline).await,
+        }
     }
 
     /// Logs a verdict at the anchor, and returns its answer.

@@ -1,21 +1,21 @@
 //! Takes a transaction from its first step to its last, on the leader of its anchor.
 //!
-//! An attempt that meets a lock is aborted, and another one follows after a random pause. So nobody waits while holding a
-//! lock, and there is no deadlock.
+//! An attempt that meets a lock is aborted. The next one [waits for these rows](super::contention).
 //!
 //! Invariants:
 //! * the coordinator is a task of its own. It goes on if its client leaves;
 //! * an error says "not applied" only if no attempt of this coordinator can be committed any more.
 
 use super::{
-    carrier::{Carrier, Destination, Transaction, ending_deadline, slack},
-    hurry,
+    carrier::{Carrier, Transaction, ending_deadline},
+    contention::Contention,
     messages::Voted,
-    participant::{self, Urgency},
+    participant::{self, CONTENTION, Urgency},
     running::{Listed, RETRY_MS},
+    voting::{Ballot, Voting},
+    waiting::Queueing,
 };
 use crate::convert;
-use futures_util::future::{FutureExt as _, join, join_all};
 use meridian_base::{
     error::{Error, ErrorKind, Outcome, Reason},
     feature::Level,
@@ -34,8 +34,6 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-/// Longest wait for the votes. Rows stay locked meanwhile. It is enough for a participant to elect a leader.
-const VOTES_MAX: Duration = Duration::from_secs(3);
 /// The longest pause after an attempt doubles from 1 ms this often.
 const PAUSE_DOUBLINGS: u32 = 6;
 
@@ -74,6 +72,9 @@ pub(crate) struct Coordinator {
     carrier: Arc<Carrier>,
     anchor: Arc<Partition>,
     request: Request,
+    contention: Contention,
+    /// Whether the last attempt has found a contended part, so that the next one needs no pause.
+    has_learnt: bool,
     client: Option<oneshot::Sender<Result<Concluded, Error>>>,
 }
 
@@ -82,8 +83,7 @@ struct Attempt {
     plan: Plan,
     listed: Listed,
     map_version: u64,
-    /// One for each part that was asked. These are the first parts.
-    answers: Vec<Result<Voted, Error>>,
+    ballot: Ballot,
 }
 
 impl Attempt {
@@ -94,14 +94,6 @@ impl Attempt {
             map_version: self.map_version,
             urgency: Urgency::Now,
         }
-    }
-
-    /// The parts that may have a record.
-    fn maybe_prepared(&self) -> Vec<usize> {
-        let may_be = |answer: &Result<Voted, Error>| {
-            answer.as_ref().ok().is_none_or(|voted| matches!(voted.vote, Vote::Prepared { .. }))
-        };
-        (0..self.answers.len()).filter(|part| may_be(&self.answers[*part])).collect()
     }
 }
 
@@ -116,7 +108,8 @@ impl Coordinator {
         request: Request,
     ) -> Result<Concluded, Error> {
         let (client, told) = oneshot::channel();
-        env::spawn(Self { carrier, anchor, request, client: Some(client) }.run());
+        let contention = carrier.busy_rows.begin(&request.write, &request.homes, carrier.node.stamp());
+        env::spawn(Self { carrier, anchor, request, contention, has_learnt: false, client: Some(client) }.run());
         told.await.map_err(|_| Error::new(Reason::Stopping, "the coordinator has stopped").outcome(Outcome::Unknown))?
     }
 
@@ -126,12 +119,19 @@ impl Coordinator {
             let Err(error) = self.attempt(until).await else { return };
             invariant!(self.client.is_some(), "no attempt follows one that has answered the client");
             let longest_us = 1_000 << attempts.min(PAUSE_DOUBLINGS);
-            let pause = Duration::from_micros(env::fast_random_u64() % longest_us);
+            let pause_us = if std::mem::take(&mut self.has_learnt) { 0 } else { env::fast_random_u64() % longest_us };
+            let pause = Duration::from_micros(pause_us);
+
             let may_succeed = error.reason == Reason::LeaderUnknown && error.outcome == Some(Outcome::NotApplied);
             if !may_succeed || Instant::now() + pause >= until {
+                if error.kind() == ErrorKind::RowLocked {
+                    self.carrier.busy_rows.pause(&self.request.write, &self.contention);
+                }
                 return self.tell(Err(error));
             }
-            sleep(pause).await;
+            if !pause.is_zero() {
+                sleep(pause).await;
+            }
         }
     }
 
@@ -144,11 +144,14 @@ impl Coordinator {
     /// Makes one attempt. Unless it returns an error, the client has been told.
     async fn attempt(&mut self, until: Instant) -> Result<(), Error> {
         let attempt = self.prepare(until).await.map_err(|error| error.outcome(Outcome::NotApplied))?;
-        let mut votes = vec![None; attempt.plan.outline.parts.len()];
-        for (vote, answer) in votes.iter_mut().zip(&attempt.answers) {
-            *vote = answer.as_ref().ok().map(|voted| voted.vote.clone());
+        let votes = attempt.ballot.votes();
+        for (part, answer) in attempt.ballot.answers.iter().enumerate() {
+            if let Some(Ok(voted)) = answer {
+                self.has_learnt |= self.learn(&attempt.plan, part, &voted.vote);
+            }
         }
-        let refused = attempt.answers.first().and_then(|answer| answer.as_ref().err());
+
+        let refused = attempt.ballot.answers[0].as_ref().and_then(|answer| answer.as_ref().err());
         // A forgotten session says nothing of earlier attempts, but this one was refused.
         if let Some(error) =
             refused.filter(|error| error.outcome == Some(Outcome::NotApplied) || error.reason == Reason::SessionExpired)
@@ -160,7 +163,7 @@ impl Coordinator {
         match attempt.plan.conclude(&votes) {
             Conclusion::Replay(answer) => Box::pin(self.replay(&attempt, answer)).await,
             _ if previous_bytes > self.request.answer_bytes_max => {
-                self.abort(&attempt, attempt.maybe_prepared().contains(&0)).await?;
+                self.abort(&attempt, attempt.ballot.maybe_prepared().contains(&0)).await?;
                 Err(convert::previous_too_large(previous_bytes, self.request.answer_bytes_max))
             }
             Conclusion::Commit(verdict, answer) => {
@@ -168,7 +171,7 @@ impl Coordinator {
                     votes.iter().all(|vote| matches!(vote, Some(Vote::Prepared { .. }))),
                     "a transaction commits only if all its parts are prepared"
                 );
-                let entries = attempt.answers.iter().flatten().map(|voted| vec![entry_of(voted)]).collect();
+                let entries = attempt.ballot.voted().map(|voted| vec![entry_of(voted)]).collect();
                 self.tell(Ok(concluded(&attempt, answer, false, entries)));
                 count("committed");
                 self.complete(attempt, verdict).await;
@@ -182,9 +185,23 @@ impl Coordinator {
         }
     }
 
+    /// Notes a vote that refuses a part because of other transactions. Returns whether the next attempt differs because of it.
+    fn learn(&mut self, plan: &Plan, part: usize, vote: &Vote) -> bool {
+        if let Vote::Locked(lock) = vote {
+            self.carrier.busy_rows.note_lock(plan.outline.parts[part].keyspace, &lock.key);
+        }
+        matches!(vote, Vote::Locked(_) | Vote::Wanted) && self.contention.note_refusal(&plan.outline, part)
+    }
+
+    /// The anchor cannot take back a commit whose answer turns out to be too large.
+    fn may_commit_last(&self) -> bool {
+        let returns_rows = self.request.write.op.items().iter().any(|item| item.return_previous);
+        !returns_rows && self.carrier.node.feature_level().is_at_least(CONTENTION)
+    }
+
     /// Divides the transaction by the current map, and asks the participants for their votes.
-    async fn prepare(&self, until: Instant) -> Result<Attempt, Error> {
-        let (node, group) = (&self.carrier.node, self.anchor.group());
+    async fn prepare(&mut self, until: Instant) -> Result<Attempt, Error> {
+        let node = Arc::clone(&self.carrier.node);
         // Participants raise their time to that of the coordinator's session.
         self.anchor.wait_for_clock(until).await?;
         let map = node.routing().map();
@@ -195,54 +212,50 @@ impl Coordinator {
         let plan =
             plan.ok_or_else(|| Error::new(Reason::KeyspaceUnknown, "a keyspace of the transaction was dropped"))?;
         let (listed, lowest) = self.carrier.running.begin(plan.outline.parts.len(), node.stamp())?;
+
+        // The anchor is on this node. A look at it saves an attempt that would prepare the other parts in vain.
         let first = plan.prepare(listed.id(), 0, lowest);
-        let lock = || group.read(|machine, _| machine.store().lock_against_step(&first));
-        let is_free = || lock().inspect(|lock| hurry(node, &self.anchor, lock)).is_none();
-        if let Some(met) = lock().filter(|_| group.is_leader())
-            && !self.anchor.lock_waits().waiter("transaction", until).wait(is_free).await
-        {
-            return Err(met.into());
-        }
-        // If the anchor will probably refuse, it is asked first. So a transaction that has lost a race locks nothing.
+        let group = self.anchor.group();
         let is_doomed = !group.is_leader() || group.read(|machine, _| machine.store().is_outdated(&first));
-        let now = Instant::now();
-        let longest = VOTES_MAX + slack(&self.anchor);
-        let deadline = now + longest.min(self.request.deadline.saturating_duration_since(now) * 2 / 3);
-        let anchor = participant::propose(node, &self.anchor, first, Urgency::Now, deadline);
-        let others = || {
-            let ask = |(number, part): (usize, &kv::Part)| {
-                let (step, span) = (plan.prepare(listed.id(), number, lowest), part.span.clone());
-                let to = Destination::of(part.keyspace, map.version());
-                async move { self.carrier.send(Destination { within: Some(&span), ..to }, step, deadline).await }
-            };
-            join_all(plan.outline.parts.iter().enumerate().skip(1).map(ask).collect::<Vec<_>>())
+        let is_known = self.contention.is_contended(&plan.outline.parts[0]);
+        let refusal = if is_known && !is_doomed { None } else { participant::refusal_of(&node, &self.anchor, &first) };
+        if let Some(vote) = refusal.as_ref().filter(|_| !is_known) {
+            self.learn(&plan, 0, vote);
+        }
+
+        let voting = Voting {
+            carrier: &self.carrier,
+            anchor: &self.anchor,
+            plan: &plan,
+            id: listed.id(),
+            lowest,
+            map_version: map.version(),
+            queueing: Queueing { since: self.contention.since, until },
+            deadline: self.request.deadline,
         };
-        let (first, others) = match (plan.is_torn(), is_doomed) {
-            (true, _) => (None, Vec::new()),
-            (false, true) => match anchor.await {
-                first @ Ok(Voted { vote: Vote::Prepared { .. }, .. }) => (Some(first), others().await),
-                first => (Some(first), Vec::new()),
-            },
-            (false, false) => join(anchor.map(Some), others()).await,
+        let ballot = if plan.is_torn() {
+            Ballot::new(plan.outline.parts.len())
+        } else if is_doomed && refusal.is_none() {
+            Box::pin(voting.ask_doomed_anchor()).await
+        } else {
+            voting.collect(self.contention.order(&plan.outline.parts, self.may_commit_last())).await
         };
-        let answers = first.into_iter().chain(others).collect();
-        Ok(Attempt { plan, listed, map_version: map.version(), answers })
+        Ok(Attempt { plan, listed, map_version: map.version(), ballot })
     }
 
     /// Logs the commit, and brings it to the participants. If that fails, the keeper goes on.
     async fn complete(&self, attempt: Attempt, verdict: kv::Verdict) {
         let mut transaction = Transaction { urgency: self.urgency(&attempt), ..attempt.transaction() };
-        let deadline = ending_deadline(&self.anchor);
         let told = verdict.commit;
-        let Ok(Voted { vote: Vote::Committed(version), .. }) =
-            self.carrier.decide(transaction, verdict, deadline).await
-        else {
-            return;
-        };
-        invariant!(told == Some(version), "a transaction has one version: {told:?} and {version}");
+        if !attempt.ballot.is_decisive {
+            let decided = self.carrier.decide(transaction, verdict, ending_deadline(&self.anchor)).await;
+            let Ok(Voted { vote: Vote::Committed(version), .. }) = decided else { return };
+            invariant!(told == Some(version), "a transaction has one version: {told:?} and {version}");
+        }
+
         transaction.urgency = self.urgency(&attempt);
-        let parts = self.first_unfinished(transaction, Some(version))..transaction.outline.parts.len();
-        if self.carrier.finish(transaction, parts, Some(version), ending_deadline(&self.anchor)).await.is_ok() {
+        let parts = self.first_unfinished(transaction, told)..transaction.outline.parts.len();
+        if self.carrier.finish(transaction, parts, told, ending_deadline(&self.anchor)).await.is_ok() {
             attempt.listed.confirmed();
         }
     }
@@ -250,8 +263,8 @@ impl Coordinator {
     /// The steps after a commit are deferred unless a request or a watcher may wait for them. Below feature level 6, some
     /// nodes could not hurry them.
     fn urgency(&self, attempt: &Attempt) -> Urgency {
-        let may_be_watched = attempt.answers.iter().flatten().any(|voted| voted.keeps_history);
-        let is_awaited = may_be_watched || self.anchor.is_hurried(attempt.listed.id());
+        let is_awaited =
+            attempt.ballot.voted().any(|voted| voted.is_awaited) || self.anchor.is_hurried(attempt.listed.id());
         let may_defer = !is_awaited && self.carrier.node.feature_level().is_at_least(Level::SIXTH);
         if may_defer { Urgency::Deferred } else { Urgency::Now }
     }
@@ -265,7 +278,7 @@ impl Coordinator {
     /// Ends the records of an attempt that is aborted. If that fails, their partitions ask for the outcome.
     async fn release(&self, attempt: &Attempt) {
         let first = self.first_unfinished(attempt.transaction(), None);
-        let parts = attempt.maybe_prepared().into_iter().filter(|part| *part >= first);
+        let parts = attempt.ballot.maybe_prepared().into_iter().filter(|part| *part >= first);
         let deadline = lock_deadline(self.request.deadline, true);
         let _failed = self.carrier.finish(attempt.transaction(), parts, None, deadline).await;
     }
@@ -282,7 +295,10 @@ impl Coordinator {
                 return Err(undecided(Error::new(Reason::LeaderUnknown, "another leader has ended it")));
             }
         }
-        count("aborted");
+        // An attempt that was refused without a log entry has cost next to nothing.
+        if needs_verdict || attempt.ballot.voted().any(|voted| voted.at != LogPosition::default()) {
+            count("aborted");
+        }
         self.release(attempt).await;
         Ok(())
     }
@@ -331,7 +347,7 @@ impl Coordinator {
                 Some(Error::of_kind(ErrorKind::RowLocked, "other requests wait for rows of the transaction"))
             }
             Ok(Vote::Full) => {
-                let message = "a partition has as many open transactions as it can hold; slow down";
+                let message = "a partition has as many open or waiting transactions as it can hold; slow down";
                 Some(Error::new(Reason::Overloaded, message).retry_after(RETRY_MS))
             }
             Ok(Vote::Over { horizon }) => {
@@ -348,7 +364,7 @@ impl Coordinator {
                 _ => again(&error.message),
             }),
         };
-        let errors: Vec<Error> = attempt.answers.iter().filter_map(error_of).collect();
+        let errors: Vec<Error> = attempt.ballot.answers.iter().flatten().filter_map(error_of).collect();
         let lasting = errors.iter().find(|error| error.reason != Reason::LeaderUnknown).or_else(|| errors.first());
         lasting.cloned().unwrap_or_else(|| again(&"it gave no vote")).with(PARTICIPANT_FACT, true)
     }

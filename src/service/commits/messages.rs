@@ -21,10 +21,17 @@ pub(super) struct Voted {
     pub(super) node: NodeId,
     /// The log entry. Zero if the vote needed none.
     pub(super) at: LogPosition,
-    /// Whether the partition has prepared the step and keeps a history. Any of its replicas may then have watchers.
-    pub(super) keeps_history: bool,
+    /// Whether something may wait for the end of the prepared part: transactions in the queue, or watchers, if the partition keeps a
+    /// history.
+    pub(super) is_awaited: bool,
     /// The epoch of the partition's bounds. 0 if the vote needed no entry, or comes from a release before 0.7.
     pub(super) bounds: u64,
+}
+
+impl Voted {
+    pub(super) const fn is_prepared(&self) -> bool {
+        matches!(self.vote, Vote::Prepared { .. })
+    }
 }
 
 /// Asks the leader of a partition to log a step.
@@ -49,6 +56,12 @@ pub(super) struct StepRequest {
     /// Instead of steps: a request waits for this transaction. There is no reply.
     #[prost(message, optional, tag = "7")]
     pub(super) hurried: Option<Hurried>,
+    /// If not 0, `step` waits in the queue, with this [age](super::waiting::Queueing::since). Releases before 0.8 ignore that.
+    #[prost(fixed64, tag = "8")]
+    pub(super) waits_since: u64,
+    /// The longest time of that wait.
+    #[prost(uint32, tag = "9")]
+    pub(super) wait_ms: u32,
 }
 
 /// A [`TransactionId`].
@@ -95,9 +108,9 @@ pub(super) struct StepReply {
     /// One for each step of a bundle.
     #[prost(message, repeated, tag = "6")]
     pub(super) replies: Vec<StepReply>,
-    /// As [`Voted::keeps_history`].
+    /// As [`Voted::is_awaited`].
     #[prost(bool, tag = "7")]
-    pub(super) keeps_history: bool,
+    pub(super) is_awaited: bool,
     /// As [`Voted::bounds`].
     #[prost(uint64, tag = "8")]
     pub(super) bounds: u64,
@@ -106,8 +119,8 @@ pub(super) struct StepReply {
 impl StepReply {
     pub(super) fn of(voted: Result<Voted, Error>) -> Self {
         match voted {
-            Ok(Voted { vote, at: LogPosition { term, index }, keeps_history, bounds, .. }) => {
-                Self { vote: vote.encode().into(), term, index, keeps_history, bounds, ..Self::default() }
+            Ok(Voted { vote, at: LogPosition { term, index }, is_awaited, bounds, .. }) => {
+                Self { vote: vote.encode().into(), term, index, is_awaited, bounds, ..Self::default() }
             }
             Err(error) => Self { error: Some(Box::new((&error).into())), ..Self::default() },
         }
@@ -120,7 +133,7 @@ impl StepReply {
     pub(super) fn into_voted(self, node: NodeId, partition: PartitionId) -> Result<Voted, Error> {
         let vote = Vote::decode(&self.vote).map_err(|error| unanswered(node, &error))?;
         let at = LogPosition { term: self.term, index: self.index };
-        Ok(Voted { vote, partition, node, at, keeps_history: self.keeps_history, bounds: self.bounds })
+        Ok(Voted { vote, partition, node, at, is_awaited: self.is_awaited, bounds: self.bounds })
     }
 }
 

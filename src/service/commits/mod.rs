@@ -6,10 +6,13 @@
 //! |---|---|
 //! | `running` | the transactions that this node works on, and its session as a coordinator |
 //! | `participant` | puts a step into the log of a partition that this node leads |
+//! | `waiting` | lets a step wait for locked rows before that |
 //! | `messages` | what nodes send each other |
 //! | `carrier` | brings a step to the leader of its partition |
 //! | `bundles` | puts the steps for one partition into one frame |
 //! | `hurry` | ends the deferral of the last steps when a request meets their locks |
+//! | `contention` | remembers busy rows, and chooses the order in which the parts are asked |
+//! | `voting` | asks the parts in that order |
 //! | `coordinator` | takes a transaction from its first step to its last |
 //! | `keeper` | ends the transactions that have lost their coordinator |
 //! | `findings` | describes the locks of a partition for `meridian partition why` |
@@ -19,6 +22,7 @@
 
 mod bundles;
 mod carrier;
+mod contention;
 mod coordinator;
 mod findings;
 mod hurry;
@@ -27,6 +31,8 @@ mod messages;
 mod participant;
 mod running;
 mod service;
+mod voting;
+mod waiting;
 
 pub(crate) use carrier::Carrier;
 pub(crate) use coordinator::{Concluded, Coordinator, Entry, Request};
@@ -40,7 +46,12 @@ use std::sync::Arc;
 
 /// Lets a node take part in transactions, for as long as the result exists.
 pub(crate) fn start(node: Arc<Node>) -> Arc<Carrier> {
-    let carrier = Arc::new(Carrier { node, running: Arc::default(), bundles: bundles::Bundles::default() });
+    let carrier = Arc::new(Carrier {
+        node,
+        running: Arc::default(),
+        bundles: bundles::Bundles::default(),
+        busy_rows: contention::BusyRows::default(),
+    });
     carrier.node.endpoint().register(Kind::Step, Arc::new(service::Steps(Arc::downgrade(&carrier))));
     env::spawn(keeper::run(Arc::downgrade(&carrier)));
     carrier

@@ -4,10 +4,11 @@ use super::{hurry, messages::Voted};
 use crate::convert::{self, ROUTED_BYTES_MAX};
 use meridian_base::{
     error::{Error, Outcome, Reason},
+    feature::Level,
     key::PartitionId,
 };
 use meridian_kv::{self as kv, Vote};
-use meridian_node::{CommittedWrite, Node, Partition, WritePermit};
+use meridian_node::{CommittedWrite, Node, Partition, Turn, WritePermit};
 use meridian_raft::LogPosition;
 use tokio::time::Instant;
 
@@ -22,7 +23,7 @@ pub(super) enum Urgency {
 impl Voted {
     /// A vote that needed no log entry.
     pub(super) fn at_once(vote: Vote, partition: PartitionId, node: &Node) -> Self {
-        Self { vote, partition, node: node.id(), at: LogPosition::default(), keeps_history: false, bounds: 0 }
+        Self { vote, partition, node: node.id(), at: LogPosition::default(), is_awaited: false, bounds: 0 }
     }
 }
 
@@ -66,11 +67,11 @@ pub(super) async fn propose_all(
     let mut refusals = Vec::with_capacity(steps.len());
     for step in steps {
         refusals.push(match admit(node, partition, step, &mut permit) {
-            Ok(Some(write)) => {
+            Ok(Admitted::Write(write)) => {
                 writes.push(write);
                 None
             }
-            Ok(None) => Some(Ok(Voted::at_once(Vote::Wanted, partition.id, node))),
+            Ok(Admitted::Refused(vote)) => Some(Ok(Voted::at_once(vote, partition.id, node))),
             Err(error) => Some(Err(error)),
         });
     }
@@ -95,13 +96,49 @@ const fn is_prepare(step: &kv::Step) -> bool {
     matches!(step.phase, kv::Phase::Prepare(_))
 }
 
-/// Checks a step, and takes room for it from the node's budgets. `None`: other requests go first.
-fn admit(
-    node: &Node,
-    partition: &Partition,
-    step: kv::Step,
-    permit: &mut WritePermit,
-) -> Result<Option<kv::Write>, Error> {
+/// Contended transactions have a queue and a shortcut. Older coordinators know neither, and would starve beside them.
+pub(super) const CONTENTION: Level = Level::EIGHTH;
+
+/// A lock of another transaction that keeps this step from being prepared. Its holder is hurried.
+///
+/// A replica that does not lead finds none, because its answer must name the leader.
+pub(super) fn lock_against(node: &Node, partition: &Partition, step: &kv::Step) -> Option<kv::Lock> {
+    let lock = partition.group().read(|machine, _| machine.store().lock_against_step(step))?;
+    if lock.holder == step.id || !partition.group().is_leader() {
+        return None;
+    }
+    hurry(node, partition, &lock);
+    Some(lock)
+}
+
+/// The vote on a `Prepare` that would only meet a lock in the log, or that must let other requests go first.
+pub(super) fn refusal_of(node: &Node, partition: &Partition, step: &kv::Step) -> Option<Vote> {
+    if let Some(lock) = lock_against(node, partition, step) {
+        return Some(Vote::Locked(lock));
+    }
+    if step.commits_last() {
+        return None;
+    }
+
+    let waits = partition.lock_waits();
+    let is_wanted = match waits.queue().turn_of(step) {
+        Turn::Own => false,
+        Turn::Other(lock) if node.feature_level().is_at_least(CONTENTION) => return Some(Vote::Locked(lock)),
+        Turn::Other(_) | Turn::Free => waits.is_wanted(step),
+    };
+    let prolongs_expired =
+        || partition.group().read(|machine, _| machine.store().prolongs_expired(step, node.now_ms()));
+    (is_wanted || prolongs_expired()).then_some(Vote::Wanted)
+}
+
+enum Admitted {
+    Write(kv::Write),
+    /// The vote needs no log entry.
+    Refused(Vote),
+}
+
+/// Checks a step, and takes room for it from the node's budgets.
+fn admit(node: &Node, partition: &Partition, step: kv::Step, permit: &mut WritePermit) -> Result<Admitted, Error> {
     let is_prepare = is_prepare(&step);
     if is_prepare && is_dropped(node, partition.id) {
         // The coordinator may have been out of contact during the drop.
@@ -112,10 +149,8 @@ fn admit(
         return Err(convert::rows_lost(partition.id).outcome(Outcome::NotApplied));
     }
 
-    let prolongs_expired =
-        || partition.group().read(|machine, _| machine.store().prolongs_expired(&step, node.now_ms()));
-    if is_prepare && (partition.lock_waits().is_wanted(&step) || prolongs_expired()) {
-        return Ok(None);
+    if is_prepare && let Some(vote) = refusal_of(node, partition, &step) {
+        return Ok(Admitted::Refused(vote));
     }
     let write = kv::Write { session: None, op: kv::Op::Step(Box::new(step)) };
     let previous_bytes = partition.previous_bytes(&write.op);
@@ -123,7 +158,7 @@ fn admit(
         return Err(convert::previous_too_large(previous_bytes, ROUTED_BYTES_MAX));
     }
     permit.admit(&write, previous_bytes)?;
-    Ok(Some(write))
+    Ok(Admitted::Write(write))
 }
 
 /// The vote of a step that was proposed. If it has met a lock, hurries the holder, because another attempt will follow.
@@ -137,13 +172,13 @@ fn vote_of(node: &Node, partition: &Partition, written: Result<CommittedWrite, E
         }
         // A replica that applies a long entry does not tell.
         let has_history = || partition.group().try_read(|machine| machine.store().history_horizon().is_some());
-        let keeps_history = matches!(*vote, Vote::Prepared { .. }) && has_history().unwrap_or(true);
+        let is_awaited = matches!(*vote, Vote::Prepared { .. }) && has_history().unwrap_or(true);
         Ok(Voted {
             vote: *vote,
             partition: partition.id,
             node: node.id(),
             at: written.at,
-            keeps_history,
+            is_awaited,
             bounds: partition.epoch(),
         })
     });

@@ -5,6 +5,7 @@ use super::{
     findings,
     messages::{StepReply, StepRequest},
     participant::{self, Urgency},
+    waiting::Queueing,
 };
 use bytes::Bytes;
 use meridian_base::{
@@ -50,7 +51,9 @@ async fn answer(carrier: &Carrier, request: StepRequest) -> Result<StepReply, Er
     let urgency = if request.is_deferred { Urgency::Deferred } else { Urgency::Now };
     if request.steps.is_empty() {
         let step = Step::decode(&request.step)?;
-        return Ok(StepReply::of(Box::pin(carrier.execute(partition, step, urgency, deadline)).await));
+        let until = deadline.min(Instant::now() + Duration::from_millis(request.wait_ms.into()));
+        let queueing = (request.waits_since != 0).then_some(Queueing { since: request.waits_since, until });
+        return Ok(StepReply::of(Box::pin(carrier.execute(partition, step, urgency, queueing, deadline)).await));
     }
     let steps = request.steps.iter().map(Step::decode).collect::<Result<_, _>>()?;
     let replica = carrier.replica(partition)?;

@@ -4,6 +4,7 @@
 //! subject, and a few points that its faults aim at. It also checks the [`copies`] on the disks. Some end with a
 //! [`lost_majority`].
 
+pub(crate) mod contention;
 pub(crate) mod copies;
 pub(crate) mod lost_majority;
 pub(crate) mod scenarios;
@@ -29,6 +30,8 @@ use serde::{Deserialize, Serialize};
 const CHAOS_MS: u64 = 11_000;
 /// A plan that ends with a lost majority has no other faults.
 const QUIET_MS: u64 = 300;
+/// Each seed that is a multiple of this has the subject [`Subject::Commits`].
+const COMMITS_EVERY: u64 = 8;
 /// Share of the plans with backups, or with reads at a snapshot.
 const SHARE_WITH_HISTORY: f64 = 0.08;
 
@@ -46,6 +49,8 @@ pub(crate) enum Subject {
     Merges,
     Moves,
     Recovery,
+    /// Transactions that meet each other's locks, beside splits and merges.
+    Commits,
 }
 
 impl Subject {
@@ -55,6 +60,7 @@ impl Subject {
             Self::Merges => "merge/",
             Self::Moves => "move/",
             Self::Recovery => "recovery/",
+            Self::Commits => "commit/",
         })
     }
 }
@@ -70,9 +76,10 @@ fn pick<T: Copy>(rng: &mut StdRng, among: &[T]) -> T {
 
 /// The dense plan of a seed.
 pub(crate) fn plan(seed: u64) -> Plan {
-    use Subject::{Merges, Moves, Recovery, Splits};
+    use Subject::{Commits, Merges, Moves, Recovery, Splits};
     let rng = &mut stream(seed, "subject");
     let subject = pick(rng, &[Splits, Splits, Splits, Merges, Merges, Moves, Recovery, Recovery]);
+    let subject = if seed.is_multiple_of(COMMITS_EVERY) { Commits } else { subject };
     let mut plan = plan_about(seed, subject);
 
     // Backups and reads at a snapshot follow the bounds of partitions. Few plans have them, because they take longer.
@@ -91,7 +98,7 @@ pub(crate) fn plan_about(seed: u64, subject: Subject) -> Plan {
         // The placement driver must keep its quorum without two nodes.
         Subject::Recovery => 5,
         Subject::Moves => 4,
-        Subject::Splits | Subject::Merges => pick(rng, &[3, 3, 4]),
+        Subject::Splits | Subject::Merges | Subject::Commits => pick(rng, &[3, 3, 4]),
     };
     let raft = Raft {
         heartbeat_ms: 100,
@@ -138,8 +145,9 @@ fn work(rng: &mut StdRng, subject: Subject) -> Work {
     let workload = pick(rng, &[Register, Levels, Counter, Rows, Transfers, Transactions, Watch]);
     // In a quiet plan, the other workloads may do too little for their checkers.
     let workload = if subject == Subject::Recovery { Register } else { workload };
+    let workload = if subject == Subject::Commits { pick(rng, &[Transfers, Transactions]) } else { workload };
     let usual = Settings::new(workload, "", 0);
-    Work {
+    let work = Work {
         workload,
         hashed: rng.random_bool(0.4),
         partitions: 2,
@@ -154,14 +162,16 @@ fn work(rng: &mut StdRng, subject: Subject) -> Work {
         separate: 0.0,
         routers: 1,
         seed: rng.random_range(0..1 << 48),
-    }
+    };
+    if subject == Subject::Commits { Work { clients: 6, pause_ms: (1, 80), deadline_ms: 1_500, ..work } } else { work }
 }
 
 /// Requests, most with a fault at one of the plan's points. In half of the plans, one node is behind for seconds.
 /// The rows of a quorum are then on two nodes only, so some of these plans take one of the two away, too.
 fn timeline(rng: &mut StdRng, subject: Subject, nodes: u64) -> Vec<Planned> {
-    // Snapshots take part in each subject.
-    let points = [subject.own_points(), points_of("snapshot/")].concat();
+    // Snapshots take part in each change of a partition.
+    let others = if subject == Subject::Commits { Vec::new() } else { points_of("snapshot/") };
+    let points = [subject.own_points(), others].concat();
     let points: Vec<Point> = points.sample(rng, 3).copied().collect();
     let mut faults = Vec::new();
     let mut add = |rng: &mut StdRng, at_ms, for_ms, fault| {
@@ -205,7 +215,7 @@ fn request(rng: &mut StdRng, subject: Subject) -> Fault {
     match rng.random_range(0..10) {
         0..6 if subject == Subject::Moves => Fault::Replicas { work: 0, replicas: rng.random_range(3..=4) },
         0..5 if subject == Subject::Merges => Fault::MergePartitions { work: 0, partition },
-        0..4 if subject == Subject::Splits => Fault::MergePartitions { work: 0, partition },
+        0..4 if matches!(subject, Subject::Splits | Subject::Commits) => Fault::MergePartitions { work: 0, partition },
         6 | 7 if subject == Subject::Moves => Fault::MergePartitions { work: 0, partition },
         _ => Fault::SplitPartition { work: 0, partition },
     }
