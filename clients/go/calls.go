@@ -164,9 +164,16 @@ func (p *pauses) after(err *Error) time.Duration {
 	return max(err.RetryAfter, min(p.steps*pauseStep, pauseMax))
 }
 
+// A call that has met a lock is not sent again with less time than this. Its answer could come too late to say that
+// nothing was applied.
+const lockedLeftMin = 400 * time.Millisecond
+
 // backOff pauses before the next attempt. It returns false at once if the call has not enough time for that.
 func (c *call) backOff(count int, pause time.Duration, err *Error) bool {
 	spare := time.Until(c.deadline) - pause
+	if err.Kind == "ROW_LOCKED" {
+		spare -= lockedLeftMin
+	}
 	if spare <= 0 {
 		return false
 	}

@@ -38,6 +38,8 @@ type transaction struct {
 	cannotPin bool
 	// The last row or range that has changed, for people.
 	changed string
+	// The owner of all its reservations, or 0. The leaders give a longer turn to an owner that comes back.
+	owner uint64
 }
 
 // Txn is one run of a transaction. Its writes stay in this process until the end, and its reads see them. All its reads
@@ -55,12 +57,25 @@ type Txn struct {
 	sorted   int
 	required []*pb.RowCheck
 	session  *Session
+	// The write that leads the commit, and its rank.
+	anchor     place
+	anchorRank rank
 
 	isConflict bool
 	isOver     atomic.Bool
 	// The first error. The run cannot commit then.
 	err *Error
 }
+
+// rank says how likely it is that other transactions write a row, too. The first write of the highest rank leads the
+// commit, because its partition can commit without locking it.
+type rank int
+
+const (
+	overwritten rank = iota + 1
+	readAndWritten
+	incremented
+)
 
 type readRow struct {
 	value                   []byte
@@ -153,13 +168,15 @@ func (t *Txn) run(hot []place, body func(*Txn) error) error {
 }
 
 // reserve reads the rows that the last run wanted to change, each when it is the turn of this run. The leaders keep
-// the queues. A turn ends with the write, or after 50 ms.
+// the queues. A turn ends with the write, or when its time is over.
 func (t *Txn) reserve(hot []place) {
-	owner := rand.Uint64() | 1
+	if t.shared.owner == 0 {
+		t.shared.owner = rand.Uint64() | 1
+	}
 	for _, at := range hot[:min(len(hot), reservedMax)] {
 		k := t.shared.client.Keyspace(at.keyspace)
 		g := k.newGetter()
-		g.options.ReserveFor = owner
+		g.options.ReserveFor = t.shared.owner
 		reply, err := k.get(t.shared.call, at.key, g)
 		if err != nil {
 			// The function gets the error when it reads the row itself.
@@ -210,9 +227,8 @@ func (t *Txn) send(request *pb.TransactRequest) (*pb.TransactReply, *Error) {
 		}
 		return reply.GetBatch().GetTransaction(), nil
 	}
-	lowest := t.places[0]
-	batch.Keyspace = lowest.keyspace
-	reply, err := t.shared.writeAtomically(&t.shared.client.sessions, batch, lowest.key)
+	batch.Keyspace = t.anchor.keyspace
+	reply, err := t.shared.writeAtomically(&t.shared.client.sessions, batch, t.anchor.key)
 	return reply.GetTransaction(), err
 }
 
@@ -231,7 +247,14 @@ func (t *Txn) commit(yields bool) *Error {
 	request := t.checks(t.required, false)
 	for _, at := range t.places {
 		w := t.writes[at]
-		request.Writes = append(request.Writes, &pb.KeyedItem{Keyspace: at.keyspace, Item: w.item()})
+		if err := w.check(&t.shared.call); err != nil {
+			return err
+		}
+		position := len(request.Writes)
+		if at == t.anchor {
+			position = 0
+		}
+		request.Writes = slices.Insert(request.Writes, position, &pb.KeyedItem{Keyspace: at.keyspace, Item: w.item()})
 	}
 	reply, err := t.send(request)
 	if err != nil {
@@ -444,12 +467,25 @@ func (t *Txn) isLate(method string) bool {
 	return true
 }
 
+func (t *Txn) rankOf(at place, w *Write) rank {
+	if w.isIncrement() {
+		return incremented
+	} else if _, isRead := t.rows[at]; isRead {
+		return readAndWritten
+	}
+	return overwritten
+}
+
 func (t *Txn) write(k Keyspace, w Write) {
 	at := place{k.name, w.key}
 	if earlier, isWritten := t.writes[at]; !isWritten {
 		t.places = append(t.places, at)
 	} else if earlier.isIncrement() != w.isIncrement() {
 		t.fail(mixedIncrement())
+	}
+	if rank := t.rankOf(at, &w); rank > t.anchorRank {
+		t.anchor = at
+		t.anchorRank = rank
 	}
 	t.writes[at] = w
 	t.shared.hasWritten = true
@@ -480,15 +516,29 @@ func (t *Txn) Delete(k Keyspace, key string) {
 // Increment adds to a counter when the transaction ends. It reads nothing, so concurrent increments cause no conflict.
 // The transaction fails with [ErrInvalidField] if it also puts or deletes the row, or reads it afterwards.
 func (t *Txn) Increment(k Keyspace, key string, delta int64) {
-	if t.isLate("Increment") {
-		return
+	if !t.isLate("Increment") {
+		t.increment(k, Increment(key, delta))
 	}
-	earlier := t.writes[place{k.name, key}].delta
-	sum := earlier + delta
-	if (sum < earlier) != (delta < 0) {
+}
+
+// IncrementFor is as [Txn.Increment]. A counter that does not expire yet is removed after the [TTL].
+func (t *Txn) IncrementFor(k Keyspace, key string, delta int64, ttl time.Duration) {
+	if !t.isLate("IncrementFor") {
+		t.increment(k, Increment(key, delta, TTL(ttl)))
+	}
+}
+
+// increment adds a write to the earlier increments of its row. As with single increments, the first TTL counts.
+func (t *Txn) increment(k Keyspace, w Write) {
+	earlier := t.writes[place{k.name, w.key}]
+	sum := earlier.delta + w.delta
+	if (sum < earlier.delta) != (w.delta < 0) {
 		t.fail(&Error{Kind: "NUMBER_OVERFLOW", Message: "the increments of a row add up to more than 64 bits"})
 	}
-	t.write(k, Increment(key, sum))
+
+	w.delta = sum
+	w.ttlMs = cmp.Or(earlier.ttlMs, w.ttlMs)
+	t.write(k, w)
 }
 
 // RequireVersion lets the transaction end only if a row has this version, or with 0, if it is absent. Otherwise the

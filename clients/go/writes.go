@@ -342,17 +342,15 @@ func (k Keyspace) Batch(ctx context.Context, writes ...Write) ([]Written, error)
 	}
 	c := k.begin(ctx, "batch")
 	batch := &pb.BatchRequest{Keyspace: k.name}
-	lowest := writes[0].key
 	returnsPrevious := false
 	for _, w := range writes {
 		if err := w.check(&c); err != nil {
 			return nil, c.end(err)
 		}
 		batch.Items = append(batch.Items, w.item())
-		lowest = min(lowest, w.key)
 		returnsPrevious = returnsPrevious || w.previous
 	}
-	reply, err := c.writeAtomically(k.client.sessionsFor(returnsPrevious), batch, lowest)
+	reply, err := c.writeAtomically(k.client.sessionsFor(returnsPrevious), batch, writes[0].key)
 	if err != nil {
 		return nil, c.end(err)
 	}
@@ -363,11 +361,11 @@ func (k Keyspace) Batch(ctx context.Context, writes ...Write) ([]Written, error)
 	return results, c.end(nil)
 }
 
-// writeAtomically sends a batch or a commit to the leader of its lowest key.
-func (c call) writeAtomically(sessions *writeSessions, batch *pb.BatchRequest, lowest string) (*pb.BatchReply, *Error) {
+// writeAtomically sends a batch or a commit to the leader of its first key, which coordinates it.
+func (c call) writeAtomically(sessions *writeSessions, batch *pb.BatchRequest, first string) (*pb.BatchReply, *Error) {
 	batch.Atomic = true
 	batch.Session = &pb.WriteSession{}
-	row := firstRow{batch.Keyspace, []byte(lowest)}
+	row := firstRow{batch.Keyspace, []byte(first)}
 	way := c.client.leaders.route(row.keyspace, row.key)
 	c.first = way.link
 	reply := &pb.Reply{}

@@ -21,6 +21,8 @@ const ATTEMPT_MAX_MS = 3_600_000;
 /** A read that names its partition gets a quarter of the time, within these limits. */
 const ROUTED_MIN_MS = 500;
 const ROUTED_MAX_MS = 2500;
+/** A call that has met a lock is not sent again with less time. Its answer could come too late to say "not applied". */
+const LOCKED_LEFT_MIN_MS = 400;
 /** A replica can answer so only because its node has another map than the client. */
 const KINDS_OF_OTHER_MAP = ['WRONG_PARTITION', 'NOT_LEADER', 'KEYSPACE_UNKNOWN'];
 /** What a call needs beside its request, for `pendingBytesMax`. */
@@ -117,7 +119,8 @@ export class Calls {
       const mayPass = link instanceof Failure ? isBrief(result) : await this.recover(link, result, plan);
       pauses ??= new Pauses();
       const pause = pauses.after(result);
-      if (!mayPass || pause >= timeLeft(plan)) break;
+      const needed = result.kind === 'ROW_LOCKED' ? pause + LOCKED_LEFT_MIN_MS : pause;
+      if (!mayPass || needed >= timeLeft(plan)) break;
       this.#logRetry(result);
       await sleep(pause, signal, this.life.signal);
     }

@@ -123,8 +123,8 @@ function writtenOf({ applied, version, existed, previous, number }: WriteReply):
 }
 
 const requestOf = (item: BatchItem) => (item.put ?? item.delete ?? item.increment)!;
-const hasIncrementTtl = ({ increment }: BatchItem): boolean => Boolean(increment?.ttlMs);
-const requireIncrementTtl = (calls: Calls, plan: Plan): Promise<void> =>
+export const hasIncrementTtl = ({ increment }: BatchItem): boolean => Boolean(increment?.ttlMs);
+export const requireIncrementTtl = (calls: Calls, plan: Plan): Promise<void> =>
   calls.requireLevel(plan, LEVEL_OF_INCREMENT_TTL, 'an increment with a TTL');
 
 export const leaseOf = (write: Write): Lease | undefined => ('put' in write ? write.lease : undefined);
@@ -160,10 +160,9 @@ export async function sendWrite(
 export async function sendBatch(calls: Calls, plan: Plan, keyspace: string, items: BatchItem[], reader?: Session) {
   if (items.some(hasIncrementTtl)) await requireIncrementTtl(calls, plan);
   const requests = items.map(requestOf);
-  const lowest = requests.reduce((one, other) => (one.key.compare(other.key) <= 0 ? one : other));
   const returnsRows = requests.some(({ returnPrevious }) => returnPrevious);
   const op = (session: WriteSession) => ({ write: { keyspace, items, atomic: true, session } });
-  const { batch } = await calls.write(plan, op, { keyspace, key: lowest.key }, { returnsRows });
+  const { batch } = await calls.write(plan, op, { keyspace, key: requests[0]!.key }, { returnsRows });
   for (const { write } of batch!.items) observe(calls.dialer, reader, write!.info);
   return batch!.items.map(({ write }) => writtenOf(write!));
 }

@@ -21,10 +21,14 @@ use super::{
     writes::millis,
 };
 use bytes::Bytes;
-use futures_util::future::try_join_all;
+use futures_util::{
+    FutureExt as _,
+    future::{BoxFuture, join_all, try_join_all},
+};
 use hot_rows::Place;
 use meridian_base::{
     error::{ErrorKind, Outcome, Reason},
+    feature::Level,
     key::Span,
 };
 use meridian_env as env;
@@ -68,18 +72,26 @@ struct Reserved {
     rows: Vec<Place>,
 }
 
+impl Reserved {
+    /// The requests that end its turns.
+    fn releases(&mut self) -> Vec<BoxFuture<'static, ()>> {
+        let Run { client, state, .. } = &*self.transaction.run;
+        let committed = std::mem::take(&mut state.lock().committed);
+        let release = |(keyspace, key): Place| {
+            let options = Some(v1::ReadOptions { reserve_for: self.owner, release: true, ..Default::default() });
+            let request = Op::Get(v1::GetRequest { keyspace, key, options });
+            let client = client.clone();
+            async move { drop(client.run(request, RELEASE_MAX).await) }.boxed()
+        };
+        self.rows.drain(..).filter(|place| !committed.contains(place)).map(release).collect()
+    }
+}
+
 impl Drop for Reserved {
     fn drop(&mut self) {
         // Without a runtime, the turns end by themselves.
-        if tokio::runtime::Handle::try_current().is_err() {
-            return;
-        }
-        let Run { client, state, .. } = &*self.transaction.run;
-        let committed = std::mem::take(&mut state.lock().committed);
-        for (keyspace, key) in self.rows.drain(..).filter(|place| !committed.contains(place)) {
-            let options = Some(v1::ReadOptions { reserve_for: self.owner, release: true, ..Default::default() });
-            let (client, release) = (client.clone(), Op::Get(v1::GetRequest { keyspace, key, options }));
-            env::spawn(async move { drop(client.run(release, RELEASE_MAX).await) });
+        if tokio::runtime::Handle::try_current().is_ok() {
+            self.releases().into_iter().for_each(|release| drop(env::spawn(release)));
         }
     }
 }
@@ -143,13 +155,18 @@ impl Client {
         let deadline = Instant::now() + deadline;
         let mut conflict = None;
         let mut hot = Vec::new();
+        // All runs have one owner, so that the leaders can give a slow transaction a longer turn.
+        let mut owner = None;
         let mut pinning = Pinning::default();
         for run in 1_u32.. {
             let began = Instant::now();
             let transaction = Transaction { run: Run::new(self.clone(), deadline, pinning) };
             let reserved = match hot.is_empty() {
                 true => None,
-                false => Some(Box::pin(transaction.reserve(hot)).await),
+                false => {
+                    let owner = *owner.get_or_insert_with(|| env::fast_random_u64().max(1));
+                    Some(Box::pin(transaction.reserve(hot, owner)).await)
+                }
             };
             let committed = match transaction.conflict() {
                 Some(conflict) => Err(conflict),
@@ -165,10 +182,14 @@ impl Client {
                     }
                 }
             };
-            drop(reserved);
             match committed {
                 Ok(value) => return Ok(value),
                 Err(changed) => conflict = Some(changed),
+            }
+
+            // The next run has the same owner, so a late release would end its turn.
+            if let Some(mut reserved) = reserved {
+                let _late = timeout_at(deadline, join_all(reserved.releases())).await;
             }
             hot = transaction.run.state.lock().hot.to_reserve();
             pinning = transaction.run.state.lock().pinning.clone();
@@ -286,9 +307,8 @@ impl Transaction {
     }
 
     /// Reads hot rows before the code runs, each when it is the turn of this run.
-    async fn reserve(&self, rows: Vec<Place>) -> Reserved {
-        let mut reserved =
-            Reserved { transaction: self.clone(), owner: env::fast_random_u64().max(1), rows: Vec::new() };
+    async fn reserve(&self, rows: Vec<Place>, owner: u64) -> Reserved {
+        let mut reserved = Reserved { transaction: self.clone(), owner, rows: Vec::new() };
         for place in rows {
             // The code gets the error when it reads the row itself.
             if self.run.read_row(place.clone(), reserved.owner).await.is_err() {
@@ -433,7 +453,12 @@ impl Transaction {
     ///
     /// The transaction fails with `INVALID_FIELD` if it also puts or deletes the row, or reads it afterwards.
     pub fn increment<K: KeyType>(&self, keyspace: &Keyspace<K>, key: impl IntoKey<K>, delta: i64) {
-        self.write(keyspace, key.into_key(), PendingWrite::Increment(delta));
+        self.write(keyspace, key.into_key(), PendingWrite::Increment { delta, ttl_ms: 0 });
+    }
+
+    /// As [`Self::increment`]. A counter that does not expire yet is removed after `ttl`. Needs feature level 5.
+    pub fn increment_for<K: KeyType>(&self, keyspace: &Keyspace<K>, key: impl IntoKey<K>, delta: i64, ttl: Duration) {
+        self.write(keyspace, key.into_key(), PendingWrite::Increment { delta, ttl_ms: millis(ttl) });
     }
 
     /// Deletes a row when the transaction ends, if there is one.
@@ -490,8 +515,13 @@ impl Transaction {
             return;
         }
         state.pinning.has_written = true;
-        if state.rows.contains_key(&place) {
+        let is_read = state.rows.contains_key(&place);
+        if is_read {
             state.hot.rewritten.insert(place.clone());
+        }
+        let rank = write.rank(is_read);
+        if state.anchor.as_ref().is_none_or(|(highest, _)| rank > *highest) {
+            state.anchor = Some((rank, place.clone()));
         }
         match write.after(state.writes.get(&place)) {
             Ok(write) => drop(state.writes.insert(place, write)),
@@ -503,6 +533,7 @@ impl Transaction {
     pub fn discard_writes(&self) {
         let mut state = self.run.state.lock();
         state.writes.clear();
+        state.anchor = None;
         state.hot.rewritten.clear();
     }
 
@@ -536,6 +567,10 @@ impl Transaction {
     /// Ends the transaction. If something has changed, returns what. With `yields`, a row that it writes counts as changed
     /// if another transaction had its turn there.
     async fn commit(&self, yields: bool) -> Result<Result<(), String>, Error> {
+        if self.run.state.lock().writes.values().any(PendingWrite::is_increment_with_ttl) {
+            Box::pin(self.run.client.check_level(Level::FIFTH, self.run.deadline)).await.map_err(not_applied)?;
+        }
+
         let (request, required, session, written) = {
             let mut state = self.run.state.lock();
             if let Some(refusal) = state.refusal.take() {
@@ -546,13 +581,15 @@ impl Transaction {
             }
             let written: Vec<Place> =
                 state.hot.rewritten.iter().filter(|place| state.writes.contains_key(*place)).cloned().collect();
-            let (required, writes) = (std::mem::take(&mut state.required), std::mem::take(&mut state.writes));
+            let required = std::mem::take(&mut state.required);
+            let mut writes = std::mem::take(&mut state.writes);
             // The code has seen only proved reads.
             if writes.is_empty() && required.is_empty() {
                 return Ok(Ok(()));
             }
             let mut request = state.reads.to_request();
-            request.writes = writes.into_iter().map(|(place, write)| write.into_item(place)).collect();
+            let anchor = state.anchor.take().and_then(|(_, place)| writes.remove_entry(&place));
+            request.writes = anchor.into_iter().chain(writes).map(|(place, write)| write.into_item(place)).collect();
             let count = required.len();
             request.checks.splice(0..0, required);
             (request, count, state.session.clone(), written)

@@ -17,17 +17,44 @@ pub(super) enum PendingWrite {
         lease: u64,
     },
     Delete,
-    Increment(i64),
+    /// `ttl_ms` is 0 if the counter gets none.
+    Increment {
+        delta: i64,
+        ttl_ms: u64,
+    },
+}
+
+/// How likely it is that other transactions write a row, too. The first write of the highest rank leads the commit, because its
+/// partition can commit without locking it.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Rank {
+    Overwritten,
+    ReadAndWritten,
+    Incremented,
 }
 
 impl PendingWrite {
+    pub(super) const fn rank(&self, is_read: bool) -> Rank {
+        match self {
+            Self::Increment { .. } => Rank::Incremented,
+            _ if is_read => Rank::ReadAndWritten,
+            _ => Rank::Overwritten,
+        }
+    }
+
+    pub(super) const fn is_increment_with_ttl(&self) -> bool {
+        matches!(self, Self::Increment { ttl_ms: 1.., .. })
+    }
+
     /// Combines this write with the earlier one of its row.
     pub(super) fn after(self, earlier: Option<&Self>) -> Result<Self, Error> {
         match (earlier, &self) {
-            (Some(Self::Increment(sum)), Self::Increment(delta)) => {
-                sum.checked_add(*delta).map(Self::Increment).ok_or_else(overflow)
+            // As with single increments, the first TTL counts.
+            (Some(Self::Increment { delta: sum, ttl_ms: first }), Self::Increment { delta, ttl_ms }) => {
+                let delta = sum.checked_add(*delta).ok_or_else(overflow)?;
+                Ok(Self::Increment { delta, ttl_ms: if *first == 0 { *ttl_ms } else { *first } })
             }
-            (Some(Self::Increment(_)), _) | (Some(_), Self::Increment(_)) => Err(mixed_increment()),
+            (Some(Self::Increment { .. }), _) | (Some(_), Self::Increment { .. }) => Err(mixed_increment()),
             _ => Ok(self),
         }
     }
@@ -39,7 +66,7 @@ impl PendingWrite {
                 Ok(Some(v1::Row { key: key.clone(), value: value.clone(), ..Default::default() }))
             }
             Self::Delete => Ok(None),
-            Self::Increment(_) => Err(mixed_increment()),
+            Self::Increment { .. } => Err(mixed_increment()),
         }
     }
 
@@ -49,8 +76,8 @@ impl PendingWrite {
                 batch_item::Op::Put(v1::PutRequest { key, value, ttl_ms, lease, ..Default::default() })
             }
             Self::Delete => batch_item::Op::Delete(v1::DeleteRequest { key, ..Default::default() }),
-            Self::Increment(delta) => {
-                batch_item::Op::Increment(v1::IncrementRequest { key, delta, ..Default::default() })
+            Self::Increment { delta, ttl_ms } => {
+                batch_item::Op::Increment(v1::IncrementRequest { key, delta, ttl_ms, ..Default::default() })
             }
         };
         v1::KeyedItem { keyspace, item: Some(v1::BatchItem { op: Some(op) }) }

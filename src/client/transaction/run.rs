@@ -8,7 +8,7 @@
 
 use super::{
     hot_rows::{HotRows, Place},
-    pending::PendingWrite,
+    pending::{PendingWrite, Rank},
     pinning::Pinning,
     reads::{Reads, View},
 };
@@ -54,6 +54,8 @@ pub(super) struct State {
     /// The rows that were read by key. A row is read once.
     pub(super) rows: BTreeMap<Place, ReadRow>,
     pub(super) writes: BTreeMap<Place, PendingWrite>,
+    /// The write that leads the commit.
+    pub(super) anchor: Option<(Rank, Place)>,
     /// Conditions of the caller. If one does not hold, running again does not help.
     pub(super) required: Vec<v1::RowCheck>,
     /// What has changed, so that this run is in vain.

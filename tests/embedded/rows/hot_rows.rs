@@ -6,7 +6,11 @@ use meridian::{
     client::{Client, Transaction},
     proto::v1,
 };
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::{
+    sync::atomic::{AtomicBool, AtomicU32, Ordering},
+    time::Duration,
+};
+use tokio::time::sleep;
 
 #[tokio::test(start_paused = true)]
 async fn programs_that_write_hot_rows_in_any_order_all_commit() {
@@ -86,4 +90,65 @@ async fn a_reservation_refuses_nothing_and_ends_with_a_write_or_a_release() {
     }
     assert!(!is_reserved(7, false).await);
     eventually("the next owner gets its turn", async || (!is_reserved(8, false).await).then_some(())).await;
+}
+
+/// Reads the row `stock`, works for some milliseconds, and writes it. Returns the number of runs.
+async fn change_stock(client: &Client, work_ms: u64) -> u32 {
+    let rows = client.keyspace("default");
+    let runs = AtomicU32::new(0);
+    let body = async |t: Transaction| {
+        runs.fetch_add(1, Ordering::Relaxed);
+        t.get(&rows, "stock").await?;
+        sleep(Duration::from_millis(work_ms)).await;
+        t.put(&rows, "stock", "1");
+        Ok(())
+    };
+    client.transaction_within(4 * PATIENCE, body).await.unwrap();
+    runs.into_inner()
+}
+
+/// Runs a future beside workers that keep changing the row `stock`.
+async fn beside_workers(client: &Client, workers: u64, pause_ms: u64, test: impl Future<Output = ()>) {
+    let is_done = AtomicBool::new(false);
+    let work = async |worker: u64| {
+        while !is_done.load(Ordering::Relaxed) {
+            change_stock(client, 10).await;
+            sleep(Duration::from_millis(pause_ms + worker)).await;
+        }
+    };
+    let test = async {
+        test.await;
+        is_done.store(true, Ordering::Relaxed);
+    };
+    tokio::join!(join_all((0..workers).map(work)), test);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_transaction_gets_its_turn_beside_quick_ones() {
+    let _time = virtual_time();
+    let cluster = Cluster::start(1, 1).await;
+    let client = cluster.client().await;
+    beside_workers(&client, 4, 30, async {
+        // With turns of a fixed length, it would run until its deadline, and fail.
+        assert!(change_stock(&client, 150).await > 1);
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_doctor_names_a_row_while_many_transactions_wait_for_it() {
+    let _time = virtual_time();
+    let cluster = Cluster::start(1, 1).await;
+    let client = cluster.client().await;
+    let finding = async || {
+        let findings = client.admin().diagnose(&[]).await.unwrap().findings;
+        findings.into_iter().find(|finding| finding.kind == "busy_row")
+    };
+
+    beside_workers(&client, 20, 0, async {
+        let found = format!("{:?}", eventually("the doctor reports the row", &finding).await);
+        assert!(found.contains("stock") && found.contains("of the keyspace default"), "{found}");
+    })
+    .await;
+    eventually("the finding ends", async || finding().await.is_none().then_some(())).await;
 }

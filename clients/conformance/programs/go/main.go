@@ -297,6 +297,8 @@ func step(t *meridian.Txn, rows meridian.Keyspace, s request) (seen []any, err e
 	case "expires":
 		row, _, err := t.Get(rows, key)
 		return []any{expiryOf(row)}, err
+	case "incrementFor":
+		t.IncrementFor(rows, key, s.Delta, s.TTLMs*time.Millisecond)
 	case "increment":
 		t.Increment(rows, key, s.Delta)
 	case "append":

@@ -124,6 +124,8 @@ async def step(t, rows, s, seen):
             seen.append(expires(await t.get_with_expiry(rows, s["key"])))
         case "increment":
             t.increment(rows, s["key"], int(s["delta"]))
+        case "incrementFor":
+            t.increment(rows, s["key"], int(s["delta"]), ttl=seconds(s, "ttlMs"))
         case "put":
             t.put(rows, s["key"], s["value"], **expiry_of(s))
         case "delete":

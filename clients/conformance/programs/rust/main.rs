@@ -280,6 +280,7 @@ async fn step(t: &Transaction, rows: &Keyspace, s: &Request) -> Result<Option<Va
             let old = t.get(rows, key.clone()).await?.map(|row| text(&row.value) + " ");
             t.put(rows, key, old.unwrap_or_default() + &s.value);
         }
+        "incrementFor" => t.increment_for(rows, key, number(&s.delta), Duration::from_millis(s.ttl_ms)),
         "increment" => t.increment(rows, key, number(&s.delta)),
         "put" if s.lease.is_some() => t.put_with_lease(rows, key, raw(&s.value), &s.held_lease()),
         "put" if s.ttl_ms > 0 => t.put_for(rows, key, raw(&s.value), Duration::from_millis(s.ttl_ms)),

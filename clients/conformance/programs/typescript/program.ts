@@ -160,6 +160,7 @@ async function step(t: Transaction, rows: Keyspace, s: Request, seen: unknown[])
   if (s.op === 'getMany') seen.push((await t.getMany(rows, s.keys)).map(text));
   if (s.op === 'expires') seen.push(`${(await t.get(rows, s.key))?.expires?.getTime() ?? 0}`);
   if (s.op === 'increment') t.increment(rows, s.key, BigInt(s.delta));
+  if (s.op === 'incrementFor') t.increment(rows, s.key, BigInt(s.delta), given({ ttlMs: s.ttlMs }));
   if (s.op === 'gets') seen.push(await sumOfGets(t, rows, s));
   if (s.op === 'spoil') (await t.get(rows, s.key))?.value.fill('B');
   if (s.op === 'append') t.put(rows, s.key, `${text(await t.get(rows, s.key)) ?? ''} ${s.value}`.trim());

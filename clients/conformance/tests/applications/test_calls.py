@@ -312,6 +312,20 @@ def increment_in_transaction(p):
     assert p("getMany", keys=["k/a", "k/c"]) == ["104", "4"]
 
 
+@row("transactions", "a counter with a TTL", "increment_for | ttl | IncrementFor | ttlMs | Write.ttl")
+def increment_with_ttl_in_transaction(p):
+    def add_for(key, hours):
+        return step("incrementFor", key, delta="1", ttlMs=hours * HOUR_MS)
+
+    seen(p, add("k/new"), add_for("k/new", 1), add_for("k/new", 9), add("k/new"), add_for("k/later", 2), add("k/b"))
+    expires = p("expires", key="k/new")
+    assert p("get", key="k/new") == "4" and 0 < int(expires) < int(p("expires", key="k/later"))
+    assert p("expires", key="k/b") == "0"
+
+    seen(p, add_for("k/new", 9))
+    assert p("expires", key="k/new") == expires
+
+
 @row("transactions", "require a row", "require | require | RequireVersion | requireVersion | requireVersion")
 def require(p):
     assert p.fails("transaction", steps=[step("requireAbsent", "k/a"), put("k/new")]).kind == "REQUIREMENT_FAILED"

@@ -1141,12 +1141,14 @@ class AsyncTransaction:
         """
         self._run.put(keyspace._rows, key, value, (ttl, lease and lease._used()))
 
-    def increment(self, keyspace: AsyncKeyspace[K], key: Key, delta: int = 1) -> None:
+    def increment(self, keyspace: AsyncKeyspace[K], key: Key, delta: int = 1, *, ttl: Seconds | None = None) -> None:
         """Adds to a counter when the transaction ends. It reads nothing, so concurrent increments cause no conflict.
+
+        With `ttl`, a counter that does not expire yet is removed after this time.
 
         The transaction raises `InvalidFieldError` if it also puts or deletes the row, or reads it afterwards.
         """
-        self._run.increment(keyspace._rows, key, delta)
+        self._run.increment(keyspace._rows, key, delta, ttl)
 
     def delete(self, keyspace: AsyncKeyspace[K], key: Key) -> None:
         """Deletes a row when the transaction ends, if there is one."""

@@ -234,8 +234,14 @@ impl Run {
         Ok(())
     }
 
-    fn increment(&self, rows: &Rows, key: &Bound<'_, PyAny>, delta: i64) -> PyResult<()> {
-        self.parts()?.transaction.increment(&self.open(key.py(), rows)?, rows.kind.key(key)?, delta);
+    fn increment(&self, rows: &Rows, key: &Bound<'_, PyAny>, delta: i64, ttl: Option<Seconds>) -> PyResult<()> {
+        let transaction = &self.parts()?.transaction;
+        let keyspace = self.open(key.py(), rows)?;
+        let key = rows.kind.key(key)?;
+        match ttl {
+            Some(Seconds(ttl)) => transaction.increment_for(&keyspace, key, delta, ttl),
+            None => transaction.increment(&keyspace, key, delta),
+        }
         Ok(())
     }
 

@@ -48,6 +48,8 @@ export class Experience {
   readonly keyspaces = new Set<string>();
   /** The rows that the last run has read and wanted to change. */
   hot: RowName[] = [];
+  /** The owner of all its reservations. The leaders give a longer turn to an owner that comes back. */
+  owner: bigint | undefined;
   lostChecks = 0;
   hasWritten = false;
   /** No snapshot is tried until this many runs have lost in a check. */
@@ -269,13 +271,12 @@ export class ReadSet {
 
   /**
    * Reads the rows that the last run wanted to change, each when it is the turn of this run. The leaders keep the
-   * queues. A turn ends with the write, or after 50 ms.
+   * queues. A turn ends with the write, or when its time is over.
    */
   async #reserve(hot: RowName[]): Promise<void> {
-    const owner = randomOwner();
     for (const name of hot) {
       const reading = this.#reading(name.keyspace);
-      reading.options.reserveFor = owner;
+      reading.options.reserveFor = this.experience.owner ??= randomOwner();
       // The function gets an error when it reads the row itself.
       const reply = await reading.get(this.plan, name.key).catch(() => undefined);
       if (!reply) break;

@@ -6,12 +6,12 @@ import type { BatchItem, RowCheck, TransactReply } from '../generated/meridian/v
 import * as types from '../generated/meridian/v1/types.js';
 import type { Keyspace } from '../keyspace.js';
 import type { Lock } from '../lock.js';
-import { type Bytes, type Key, VERSION, check, checkValue, keyOf } from '../options.js';
+import { type Bytes, type Key, TIME, VERSION, check, checkValue, keyOf } from '../options.js';
 import { SCAN, type ScanOptions, contains, scanOf, sorted } from '../ranges.js';
 import { Row } from '../reads.js';
 import { type Session, observe } from '../session.js';
 import { sleep } from '../signals.js';
-import { EXPIRY, type Expiry, itemOf } from '../writes.js';
+import { EXPIRY, type Expiry, hasIncrementTtl, itemOf, requireIncrementTtl } from '../writes.js';
 import { OpenReads } from './open-reads.js';
 import { Experience, ReadSet, type RowName, checkOf, nameOf } from './read-set.js';
 
@@ -130,15 +130,20 @@ export class Transaction {
 
   /**
    * Adds to a counter when the transaction ends. It reads nothing, so concurrent increments cause no conflict. The
-   * transaction fails with `INVALID_FIELD` if it also puts or deletes the row, or reads it afterwards.
+   * transaction fails with `INVALID_FIELD` if it also puts or deletes the row, or reads it afterwards. With `ttlMs`,
+   * a counter that does not expire yet is removed after this time.
    */
-  increment(keyspace: Keyspace, key: Key, by: bigint | number = 1n): void {
+  increment(keyspace: Keyspace, key: Key, by: bigint | number = 1n, options: Pick<Expiry, 'ttlMs'> = {}): void {
+    check(options, { ttlMs: TIME });
     const name = nameOf(this.#ownName(keyspace), keyOf(key));
-    const item = itemOf({ increment: key, by });
-    const sum = item.increment!.delta + (this.#writes.get(name.id)?.item.increment?.delta ?? 0n);
+    const item = itemOf({ ...options, increment: key, by });
+    const earlier = this.#writes.get(name.id)?.item.increment;
+    const sum = item.increment!.delta + (earlier?.delta ?? 0n);
     if (BigInt.asIntN(64, sum) !== sum)
       this.#refuse('NUMBER_OVERFLOW', 'the increments of a row add up to more than 64 bits');
     item.increment!.delta = sum;
+    // As with single increments, the first TTL counts.
+    if (earlier?.ttlMs) item.increment!.ttlMs = earlier.ttlMs;
     this.#write(name, item);
   }
 
@@ -300,13 +305,24 @@ export class Transaction {
     return reply;
   }
 
+  /**
+   * How likely it is that other transactions write a row, too. The first write of the highest rank leads the commit, because
+   * its partition can commit without locking it.
+   */
+  #rankOf({ id, item }: Pending): number {
+    return item.increment ? 2 : Number(this.#reads.rows.has(id));
+  }
+
   async #sendCommit(): Promise<TransactReply> {
-    const writes = [...this.#writes.values()];
-    const [lowest] = writes.toSorted(byId);
+    const writes = [...this.#writes.values()].sort((one, other) => this.#rankOf(other) - this.#rankOf(one));
+    const [anchor] = writes;
+    if (writes.some(({ item }) => hasIncrementTtl(item)))
+      await requireIncrementTtl(this.#calls, this.#plan).catch(failUnapplied);
+
     const transaction = { checks: [...this.#required, ...this.#reads.checks()], ranges: this.#reads.ranges, writes };
     const request = { keyspace: writes[0]?.keyspace, atomic: true, transaction };
-    const { batch } = await (lowest
-      ? this.#calls.write(this.#plan, (session) => ({ write: { ...request, session } }), lowest)
+    const { batch } = await (anchor
+      ? this.#calls.write(this.#plan, (session) => ({ write: { ...request, session } }), anchor)
       : this.#calls.send(this.#plan, { write: request }).catch(failUnapplied));
     this.#calls.dialer.see(batch!.transaction!.version);
     this.#reads.experience.noteChange(transaction, batch!.transaction!);

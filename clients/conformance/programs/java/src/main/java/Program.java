@@ -218,6 +218,8 @@ public final class Program {
             }
             case "expires" -> seen.add(expiry(t.get(rows, bytes(s.key))));
             case "increment" -> t.increment(rows, bytes(s.key), s.delta);
+            case "incrementFor" ->
+                t.write(rows, Write.increment(bytes(s.key), s.delta).ttl(Duration.ofMillis(s.ttlMs)));
             case "gets" -> seen.add(sum(t, rows, s));
             // A ByteString cannot be changed.
             case "spoil" -> t.get(rows, bytes(s.key));

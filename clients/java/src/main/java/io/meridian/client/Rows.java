@@ -41,7 +41,7 @@ record Rows<K>(Calls calls, String name, Function<ByteString, K> keys, Session s
     /** The most rows in one answer. */
     private static final int PAGE_ROWS_MAX = 10_000;
     /** The feature level from which an increment can have a TTL. */
-    private static final int LEVEL_OF_INCREMENT_TTL = 5;
+    static final int LEVEL_OF_INCREMENT_TTL = 5;
 
     Rows<K> with(Session other, Duration time) {
         return new Rows<>(calls, name, keys, other, time);

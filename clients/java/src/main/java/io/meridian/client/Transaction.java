@@ -76,6 +76,9 @@ public final class Transaction {
     private static final class Past {
         final Set<String> keyspaces = new HashSet<>();
         List<Place> hot = List.of();
+        /** The owner of all its reservations. The leaders give a longer turn to an owner that comes back. */
+        final long owner = ThreadLocalRandom.current().nextLong() | 1;
+
         int losses;
         /** No snapshot is tried until this many runs have lost. */
         int retryPinAt;
@@ -103,6 +106,17 @@ public final class Transaction {
         }
     }
 
+    /**
+     * How likely it is that other transactions write a row, too. The first write of the highest rank leads the commit,
+     * because its partition can commit without locking it.
+     */
+    private enum Rank {
+        NONE,
+        OVERWRITTEN,
+        READ_AND_WRITTEN,
+        INCREMENTED
+    }
+
     private final Calls calls;
     private final Plan plan;
     private final Past past;
@@ -115,6 +129,11 @@ public final class Transaction {
     /** The rows at which another transaction had its turn. */
     private final Set<Place> taken = new HashSet<>();
 
+    /** The write that leads the commit, or null. */
+    private Place anchor;
+
+    private Rank anchorRank = Rank.NONE;
+    private boolean hasIncrementWithTtl;
     private Session session;
     /** The time of the snapshot from which the run reads, or 0. */
     private long pinned;
@@ -304,19 +323,26 @@ public final class Transaction {
         write(keyspace, Write.increment(key, delta));
     }
 
-    /** Makes a put, a delete or an increment when the transaction ends. A put can have a TTL or a lease. */
+    /** Makes a put, a delete or an increment when the transaction ends. Puts and increments can have a TTL, and puts a lease. */
     public <K> void write(Keyspace<K> keyspace, Write<K> write) {
         checkUsable(keyspace);
         if (write.leaseCluster != null) {
             checkCluster("the lease", write.leaseCluster);
         }
-        if (write.hasCondition()
-                || write.isIncrementWithTtl()
-                || write.item.getPut().getTouch()) {
-            throw new IllegalArgumentException(
-                    "a transaction takes no condition, no touch, and no increment with a TTL");
+        if (write.hasCondition() || write.item.getPut().getTouch()) {
+            throw new IllegalArgumentException("a transaction takes no condition and no touch");
         }
-        writes.merge(new Place(keyspace.name(), write.key), write.item, this::combine);
+
+        var at = new Place(keyspace.name(), write.key);
+        writes.merge(at, write.item, this::combine);
+        Rank rank = write.item.hasIncrement()
+                ? Rank.INCREMENTED
+                : reads.get(at) != null ? Rank.READ_AND_WRITTEN : Rank.OVERWRITTEN;
+        if (rank.compareTo(anchorRank) > 0) {
+            anchor = at;
+            anchorRank = rank;
+        }
+        hasIncrementWithTtl |= write.isIncrementWithTtl();
         past.hasWritten = true;
     }
 
@@ -330,7 +356,11 @@ public final class Transaction {
         try {
             long sum = Math.addExact(
                     earlier.getIncrement().getDelta(), later.getIncrement().getDelta());
-            return Write.increment(later.getIncrement().getKey(), sum).item;
+            // As with single increments, the first TTL counts.
+            BatchItem first = earlier.getIncrement().getTtlMs() != 0 ? earlier : later;
+            return BatchItem.newBuilder()
+                    .setIncrement(first.getIncrement().toBuilder().setDelta(sum))
+                    .build();
         } catch (ArithmeticException overflow) {
             throw refuse(Errors.of("NUMBER_OVERFLOW", "the increments of a row add up to more than 64 bits"));
         }
@@ -427,10 +457,10 @@ public final class Transaction {
 
     /**
      * Reads the rows that the last run wanted to change, each when it is the turn of this run. The leaders keep the
-     * queues. A turn ends with the write, or after 50 ms.
+     * queues. A turn ends with the write, or when its time is over.
      */
     private void reserve(List<Place> hot) {
-        Read read = Read.reserving(ThreadLocalRandom.current().nextLong() | 1);
+        Read read = Read.reserving(past.owner);
         for (Place at : hot) {
             // The function gets an error when it reads the row itself.
             GetReply reply =
@@ -516,7 +546,10 @@ public final class Transaction {
         if (writes.isEmpty()) {
             return await(() -> calls.verify(plan, Request.newBuilder().setWrite(batch)));
         }
-        batch.setKeyspace(writes.firstKey().keyspace());
+        if (hasIncrementWithTtl) {
+            await(() -> calls.requireLevel(plan, Rows.LEVEL_OF_INCREMENT_TTL, "an increment with a TTL"));
+        }
+        batch.setKeyspace(anchor.keyspace());
         var outgoing = new Calls.Outgoing(
                 transaction.getSerializedSize(),
                 writes.values().stream().anyMatch(Write::returnsRow),
@@ -544,6 +577,7 @@ public final class Transaction {
         }
         var transaction = TransactRequest.newBuilder().addAllChecks(required);
         writes.forEach((at, item) -> transaction.addWrites(
+                at.equals(anchor) ? 0 : transaction.getWritesCount(),
                 KeyedItem.newBuilder().setKeyspace(at.keyspace()).setItem(item)));
         reads.addChecks(transaction, false, null);
         TransactRequest request = transaction.build();

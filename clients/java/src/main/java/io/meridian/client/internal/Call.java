@@ -16,6 +16,12 @@ import java.util.function.Function;
 
 /** Makes attempts until one succeeds, an error is final, or the deadline passes. Each has all the time that is left. */
 final class Call<T> extends CompletableFuture<T> {
+    /**
+     * A call that has met a lock is not sent again with fewer nanoseconds than this. Its answer could come too late to say
+     * that nothing was applied.
+     */
+    private static final long LOCKED_LEFT_MIN = 400_000_000;
+
     private final Calls calls;
     private final Plan plan;
     private final boolean isWrite;
@@ -164,7 +170,8 @@ final class Call<T> extends CompletableFuture<T> {
         // NO_QUORUM tells the caller more than the timeout of the last attempt.
         last = last == null || !Errors.isTimeout(error) ? error : last;
         long pause = pauses.after(error);
-        if (mayPass && pause < plan.left() && !isOver()) {
+        long needed = error.kind().equals("ROW_LOCKED") ? pause + LOCKED_LEFT_MIN : pause;
+        if (mayPass && needed < plan.left() && !isOver()) {
             calls.pause(plan, pause).thenRunAsync(() -> next(null), Threads.EVENTS);
         } else {
             giveUp();

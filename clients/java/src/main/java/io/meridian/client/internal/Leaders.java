@@ -19,7 +19,6 @@ import io.meridian.v1.Role;
 import io.meridian.v1.RowCheck;
 import io.meridian.v1.TopologyGrpc;
 import java.time.Duration;
-import java.util.Comparator;
 import java.util.List;
 import java.util.Map;
 import java.util.concurrent.CompletableFuture;
@@ -42,7 +41,6 @@ final class Leaders {
     private static final long LIFE_MIN = Duration.ofSeconds(10).toNanos();
 
     private static final Duration FETCH_MAX = Duration.ofSeconds(10);
-    private static final Comparator<ByteString> ORDER = ByteString.unsignedLexicographicalComparator();
 
     private final Calls calls;
     private final Map<String, Listing> listings = new ConcurrentHashMap<>();
@@ -171,9 +169,9 @@ final class Leaders {
 
     private static Place placeOf(BatchRequest batch) {
         if (batch.getTransaction().getWritesCount() > 0) {
-            // The writes of a transaction are sorted.
-            KeyedItem lowest = batch.getTransaction().getWrites(0);
-            return new Place(lowest.getKeyspace(), keyOf(lowest.getItem()));
+            // The leader of the first write coordinates.
+            KeyedItem anchor = batch.getTransaction().getWrites(0);
+            return new Place(anchor.getKeyspace(), keyOf(anchor.getItem()));
         } else if (batch.getTransaction().getChecksCount() > 0) {
             RowCheck first = batch.getTransaction().getChecks(0);
             return new Place(first.getKeyspace(), first.getKey());
@@ -184,7 +182,7 @@ final class Leaders {
         }
         return batch.getItemsList().stream()
                 .map(Leaders::keyOf)
-                .min(ORDER)
+                .findFirst()
                 .map(key -> new Place(batch.getKeyspace(), key))
                 .orElse(null);
     }
