@@ -103,6 +103,7 @@ pub use limits::memory::Meter;
 pub use limits::memory_use::MemoryUse;
 pub use limits::quotas::{Demand, QuotaUse, Quotas, Size};
 pub use limits::request_budget::{ReceivedRequest, RequestAccount, RequestBudget, ReservedRequest};
+pub use limits::request_ledger::SMALL_CALL_BYTES;
 pub use limits::response_budget::{HeldBytes, ResponseBudget, SMALL_RESPONSE_BYTES};
 pub use loading::{ProgressMeter, Start};
 pub use machines::lock_waits::{LockWaiter, LockWaits, QueuedPart, lock_deadline};

@@ -9,4 +9,6 @@ pub(crate) mod memory_use;
 pub(crate) mod quotas;
 pub(crate) mod refusal;
 pub(crate) mod request_budget;
+pub(crate) mod request_ledger;
+mod request_shares;
 pub(crate) mod response_budget;

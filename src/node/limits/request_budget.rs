@@ -1,23 +1,30 @@
 //! Limits the memory of large requests, from their first byte until they are answered.
 //!
 //! A large message reserves all its bytes as soon as its length is known. If they do not fit, the node stops reading its
-//! connection, and TCP makes the client wait. Connections go on in the order in which they began to wait.
+//! connection, and TCP makes the client wait. Connections go on in the order in which they began to wait. Three rules keep one client
+//! from holding up the others:
+//!
+//! * a connection with no more than [`SMALL_CALL_BYTES`](crate::SMALL_CALL_BYTES) of requests under way does not wait;
+//! * nor does a client that stays within its share (`request_shares`);
+//! * while connections wait, a slow sender keeps only twice the bytes that it has sent, and asks for more in steps.
 //!
 //! Invariants:
-//! * a connection with a granted, half-received message never waits. So half-received requests cannot block each other. A further
-//!   message of such a connection is refused if it does not fit;
+//! * half-received requests cannot block each other. Only a slow sender waits in the middle of a message, and one of these always
+//!   goes on. A further message of a connection is refused if it does not fit;
 //! * a complete request needs no further bytes of its connection to end, at the latest by its deadline;
 //! * one message is always admitted, however large it is.
 
-use super::refusal::refusal;
-use futures_util::task::AtomicWaker;
+use super::{
+    refusal::refusal,
+    request_ledger::{ConnectionRequests, RequestLedger},
+    request_shares::ShareOwner,
+};
 use meridian_base::error::{Error, ErrorKind};
 use parking_lot::Mutex;
 use std::{
-    collections::VecDeque,
     sync::{
         Arc,
-        atomic::{AtomicBool, AtomicU64, Ordering},
+        atomic::{AtomicU64, Ordering},
     },
     task::{Context, Poll},
 };
@@ -25,35 +32,21 @@ use tokio::sync::Notify;
 
 /// A client whose message was refused should try again after this time.
 const RETRY_MS: u32 = 250;
-/// Further messages of other connections may overtake the first waiting one for this many heartbeats.
-const OVERTAKEN_BEATS_MAX: u32 = 4;
 
 /// The bytes that the large requests of a node have reserved.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct RequestBudget {
     ledger: Mutex<RequestLedger>,
+    next_id: AtomicU64,
     /// Notified with each heartbeat while connections wait.
     exhausted: Notify,
 }
 
-#[derive(Debug)]
-struct RequestLedger {
-    bytes_max: u64,
-    granted: u64,
-    /// Each connection is here once at most.
-    waiting: VecDeque<Arc<RequestAccount>>,
-    /// Heartbeats since the waiting connections last moved up.
-    stuck_beats: u32,
-}
-
-/// The half-received requests of one connection. It changes only under the lock of the ledger.
+/// The requests of one connection.
 #[derive(Debug)]
 pub struct RequestAccount {
     budget: Arc<RequestBudget>,
-    /// Granted, unless the connection waits.
-    bytes: AtomicU64,
-    is_waiting: AtomicBool,
-    reader: AtomicWaker,
+    connection: Arc<ConnectionRequests>,
 }
 
 /// The bytes of one half-received message, until this is dropped.
@@ -61,66 +54,32 @@ pub struct RequestAccount {
 pub struct ReservedRequest {
     account: Arc<RequestAccount>,
     bytes: u64,
+    arrived: AtomicU64,
 }
 
 /// The bytes of a complete message, until this is dropped.
 #[derive(Debug)]
 pub struct ReceivedRequest {
-    budget: Arc<RequestBudget>,
+    account: Arc<RequestAccount>,
+    owner: ShareOwner,
     bytes: u64,
-}
-
-impl RequestLedger {
-    /// The other two thirds are for further messages of connections that cannot wait.
-    const fn admitted_max(&self) -> u64 {
-        self.bytes_max / 3
-    }
-
-    const fn admits(&self, bytes: u64) -> bool {
-        self.granted == 0 || self.granted + bytes <= self.admitted_max()
-    }
-
-    /// Whether a connection with a half-received message may begin another one.
-    fn admits_further(&self, account: &RequestAccount, bytes: u64) -> bool {
-        if account.is_waiting() {
-            account.bytes() + bytes <= self.bytes_max
-        } else {
-            self.stuck_beats < OVERTAKEN_BEATS_MAX && self.granted + bytes <= self.bytes_max
-        }
-    }
-
-    fn make_wait(&mut self, account: &Arc<RequestAccount>) {
-        if !account.is_waiting.swap(true, Ordering::AcqRel) {
-            self.waiting.push_back(Arc::clone(account));
-        }
-    }
-
-    fn wake_admitted(&mut self) {
-        while self.waiting.front().is_some_and(|first| self.admits(first.bytes())) {
-            let first = self.waiting.pop_front().expect("it was just seen");
-            self.granted += first.bytes();
-            self.stuck_beats = 0;
-            first.end_wait();
-        }
-    }
 }
 
 impl RequestBudget {
     /// A budget of `bytes_max` bytes.
     #[must_use]
     pub fn new(bytes_max: u64) -> Arc<Self> {
-        let ledger = RequestLedger { bytes_max, granted: 0, waiting: VecDeque::new(), stuck_beats: 0 };
-        Arc::new(Self { ledger: Mutex::new(ledger), exhausted: Notify::new() })
+        let budget = Arc::<Self>::default();
+        budget.resize(bytes_max);
+        budget
     }
 
+    /// Called with each heartbeat.
     pub(super) fn resize(&self, bytes_max: u64) {
         let mut ledger = self.ledger.lock();
         ledger.bytes_max = bytes_max;
-        ledger.wake_admitted();
-        if ledger.waiting.is_empty() {
-            ledger.stuck_beats = 0;
-        } else {
-            ledger.stuck_beats = ledger.stuck_beats.saturating_add(1);
+        ledger.beat();
+        if ledger.has_waiting() {
             self.exhausted.notify_waiters();
         }
     }
@@ -129,13 +88,13 @@ impl RequestBudget {
     #[must_use]
     pub fn used(&self) -> (u64, u64) {
         let ledger = self.ledger.lock();
-        (ledger.granted, ledger.bytes_max)
+        (ledger.shares.total(), ledger.bytes_max)
     }
 
     /// Whether connections wait.
     #[must_use]
     pub fn is_exhausted(&self) -> bool {
-        !self.ledger.lock().waiting.is_empty()
+        self.ledger.lock().has_waiting()
     }
 
     /// Waits for the next heartbeat at which connections wait.
@@ -146,45 +105,47 @@ impl RequestBudget {
     /// The account of a new connection.
     #[must_use]
     pub fn account(self: &Arc<Self>) -> Arc<RequestAccount> {
-        let budget = Arc::clone(self);
-        Arc::new(RequestAccount { budget, bytes: 0.into(), is_waiting: false.into(), reader: AtomicWaker::new() })
+        let connection = Arc::new(ConnectionRequests::new(self.next_id.fetch_add(1, Ordering::Relaxed)));
+        Arc::new(RequestAccount { budget: Arc::clone(self), connection })
     }
 }
 
 impl RequestAccount {
+    /// Counts later messages for the share of this user or store. Without a name, the connection has a share of its own.
+    #[inline]
+    pub fn set_client(&self, name: Option<&str>) {
+        self.connection
+            .client
+            .store(name.map_or(0, |name| meridian_kv::fingerprint(name.as_bytes())), Ordering::Relaxed);
+    }
+
     /// Reserves the bytes of a message. The connection may have to [wait](Self::poll_may_read) afterwards.
     ///
     /// # Errors
     /// `OVERLOADED` if the connection has other half-received messages, and this one does not fit.
     pub fn reserve(self: &Arc<Self>, bytes: u64) -> Result<ReservedRequest, Error> {
-        let mut ledger = self.budget.ledger.lock();
-        let held = self.bytes();
-        if held > 0 && !ledger.admits_further(self, bytes) {
-            let message = format!(
-                "this client is sending {held} bytes of requests, and the node has no memory for more at once; try again in \
-                 {RETRY_MS} ms"
-            );
-            return Err(refusal("request_bytes", ErrorKind::Overloaded, message).retry_after(RETRY_MS));
+        if self.budget.ledger.lock().begin(&self.connection, bytes) {
+            return Ok(ReservedRequest { account: Arc::clone(self), bytes, arrived: 0.into() });
         }
 
-        self.bytes.store(held + bytes, Ordering::Relaxed);
-        if held == 0 && !(ledger.waiting.is_empty() && ledger.admits(bytes)) {
-            ledger.make_wait(self);
-        } else if !self.is_waiting() {
-            ledger.granted += bytes;
-        }
-        Ok(ReservedRequest { account: Arc::clone(self), bytes })
+        let message = format!(
+            "this client is sending {} bytes of requests, and the node has no memory for more at once; try again in {RETRY_MS} ms",
+            self.bytes()
+        );
+        Err(refusal("request_bytes", ErrorKind::Overloaded, message).retry_after(RETRY_MS))
     }
 
     /// Counts a message that has arrived in one piece. If it exceeds the budget, the connection waits before its next one.
     #[must_use]
     pub fn receive(self: &Arc<Self>, bytes: u64) -> ReceivedRequest {
         let mut ledger = self.budget.ledger.lock();
-        if self.bytes() == 0 && !(ledger.waiting.is_empty() && ledger.admits(bytes)) {
-            ledger.make_wait(self);
-        }
-        ledger.granted += bytes;
-        ReceivedRequest { budget: Arc::clone(&self.budget), bytes }
+        let owner = ledger.receive(&self.connection, bytes);
+        self.received(owner, bytes)
+    }
+
+    fn received(self: &Arc<Self>, owner: ShareOwner, bytes: u64) -> ReceivedRequest {
+        self.connection.unanswered_bytes.fetch_add(bytes, Ordering::Relaxed);
+        ReceivedRequest { account: Arc::clone(self), owner, bytes }
     }
 
     /// The budget of the node.
@@ -193,18 +154,18 @@ impl RequestAccount {
         &self.budget
     }
 
-    /// The bytes that the connection holds, or waits for.
+    /// The bytes of the half-received messages that the connection holds, or waits for.
     #[inline]
     #[must_use]
     pub fn bytes(&self) -> u64 {
-        self.bytes.load(Ordering::Relaxed)
+        self.connection.bytes()
     }
 
     /// Whether the connection must not be read now.
     #[inline]
     #[must_use]
     pub fn is_waiting(&self) -> bool {
-        self.is_waiting.load(Ordering::Acquire)
+        self.connection.is_waiting()
     }
 
     /// Waits until the connection may be read.
@@ -213,13 +174,8 @@ impl RequestAccount {
         if !self.is_waiting() {
             return Poll::Ready(());
         }
-        self.reader.register(cx.waker());
+        self.connection.reader.register(cx.waker());
         if self.is_waiting() { Poll::Pending } else { Poll::Ready(()) }
-    }
-
-    fn end_wait(&self) {
-        self.is_waiting.store(false, Ordering::Release);
-        self.reader.wake();
     }
 }
 
@@ -230,26 +186,37 @@ impl ReservedRequest {
         !self.account.is_waiting()
     }
 
+    /// The length of the message.
+    #[must_use]
+    pub const fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    /// Notes that the message still lacks this many bytes.
+    pub fn note_missing(&self, missing: u64) {
+        let arrived = self.bytes.saturating_sub(missing);
+        let before = self.arrived.fetch_max(arrived, Ordering::Relaxed);
+        if arrived > before {
+            self.account.budget.ledger.lock().note_arrived(&self.account.connection, arrived - before);
+        }
+    }
+
     /// Notes that the message is complete. That can happen while its connection waits, because HTTP/2 has read ahead.
     #[must_use]
     pub fn complete(mut self) -> ReceivedRequest {
         let bytes = std::mem::take(&mut self.bytes);
-        let budget = Arc::clone(&self.account.budget);
-
-        let mut ledger = budget.ledger.lock();
-        self.account.bytes.fetch_sub(bytes, Ordering::Relaxed);
-        if self.account.is_waiting() {
-            ledger.granted += bytes;
-        }
-        drop(ledger);
-        ReceivedRequest { budget, bytes }
+        let mut ledger = self.account.budget.ledger.lock();
+        let owner = ledger.end(&self.account.connection, bytes, *self.arrived.get_mut());
+        ledger.shares.add(owner, bytes);
+        self.account.received(owner, bytes)
     }
 }
 
 impl Drop for ReceivedRequest {
     fn drop(&mut self) {
-        let mut ledger = self.budget.ledger.lock();
-        ledger.granted -= self.bytes;
+        let mut ledger = self.account.budget.ledger.lock();
+        self.account.connection.unanswered_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
+        ledger.shares.subtract(self.owner, self.bytes);
         ledger.wake_admitted();
     }
 }
@@ -260,72 +227,13 @@ impl Drop for ReservedRequest {
             return;
         }
 
-        let account = &self.account;
-        let mut ledger = account.budget.ledger.lock();
-        account.bytes.fetch_sub(self.bytes, Ordering::Relaxed);
-
-        if !account.is_waiting() {
-            ledger.granted -= self.bytes;
-        } else if account.bytes() == 0 {
-            ledger.waiting.retain(|other| !Arc::ptr_eq(other, account));
-            account.end_wait();
-        }
+        let mut ledger = self.account.budget.ledger.lock();
+        ledger.end(&self.account.connection, self.bytes, *self.arrived.get_mut());
+        ledger.cancel_wait(&self.account.connection);
         ledger.wake_admitted();
     }
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn connections_wait_in_order_and_one_message_is_always_admitted() {
-        let budget = RequestBudget::new(100);
-        let [first, huge, cancelled, small] = [60, 500, 9, 5].map(|bytes| budget.account().reserve(bytes).unwrap());
-        assert_eq!([&first, &huge, &small].map(ReservedRequest::is_granted), [true, false, false]);
-
-        drop((cancelled, first));
-        assert!(huge.is_granted() && !small.is_granted());
-        budget.resize(2_000);
-        assert!(small.is_granted());
-
-        drop((huge, small));
-        assert_eq!((budget.used().0, budget.is_exhausted()), (0, false));
-    }
-
-    #[test]
-    fn complete_messages_count_until_they_are_answered_however_they_have_arrived() {
-        let budget = RequestBudget::new(150);
-        let accounts = [0; 3].map(|_| budget.account());
-        let granted = accounts[0].reserve(40).unwrap().complete();
-        let in_one_piece = accounts[1].receive(20);
-        let read_ahead = accounts[2].reserve(20).unwrap().complete();
-        assert_eq!(budget.used().0, 80);
-        assert_eq!(accounts.each_ref().map(|account| account.is_waiting()), [false, true, true]);
-
-        drop(granted);
-        assert!(!budget.is_exhausted());
-        drop((in_one_piece, read_ahead));
-        assert_eq!(budget.used().0, 0);
-    }
-
-    #[test]
-    fn a_connection_that_holds_memory_never_waits_and_overtakes_others_only_briefly() {
-        let budget = RequestBudget::new(100);
-        let holder = budget.account();
-        let held = [70, 20].map(|bytes| holder.reserve(bytes).unwrap());
-        assert_eq!(holder.reserve(11).unwrap_err().kind(), ErrorKind::Overloaded);
-
-        let other = budget.account();
-        let _waiting = [40, 30].map(|bytes| other.reserve(bytes).unwrap());
-        for _ in 0..OVERTAKEN_BEATS_MAX {
-            assert!(holder.reserve(1).is_ok());
-            budget.resize(100);
-        }
-        assert!(holder.reserve(1).is_err() && other.reserve(31).is_err());
-        assert!(!holder.is_waiting() && other.is_waiting());
-
-        drop(held);
-        assert_eq!(budget.used().0, 70);
-    }
-}
+#[path = "request_budget_tests.rs"]
+mod tests;
