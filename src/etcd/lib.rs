@@ -37,7 +37,7 @@ pub use import::{Import, Imported, LeaseRange};
 pub use keys::span_of;
 pub use method::Method;
 pub use request::{Request, Touch};
-pub use shape::{KEY_BYTES_MAX, REQUEST_BYTES_MAX, ROW_BYTES_MAX, TXN_OPS_MAX};
+pub use shape::{KEY_BYTES_MAX, REQUEST_BYTES_MAX, ROW_BYTES_MAX, TXN_OPS_MAX, all_ops_max};
 pub use snapshot_file::{SnapshotFile, SnapshotOutline};
 
 /// Descriptors of the services, from which their JSON form follows.

@@ -65,8 +65,14 @@ fn check_put(put: &pb::PutRequest) -> Result<(), Fault> {
     }
 }
 
+/// Most compares and operations of all levels together, if a branch may have `ops_max`.
+#[must_use]
+pub fn all_ops_max(ops_max: usize) -> usize {
+    ALL_OPS_MAX.max(ops_max.saturating_mul(3))
+}
+
 pub(crate) fn check_txn(txn: &pb::TxnRequest, ops_max: usize) -> Result<(), Fault> {
-    check_level(txn, ops_max, DEPTH_MAX, &mut ALL_OPS_MAX.max(ops_max.saturating_mul(3)))?;
+    check_level(txn, ops_max, DEPTH_MAX, &mut all_ops_max(ops_max))?;
     let is_simple = |branch: &[pb::RequestOp]| {
         matches!(branch, [] | [pb::RequestOp { request: Some(Op::RequestPut(_) | Op::RequestRange(_)) }])
     };

@@ -29,8 +29,9 @@ pub type Replies = Batch<v1::Reply>;
 /// The field of either message, and its tag.
 const ITEMS: u32 = 1;
 const ITEM: u8 = 0x0A;
-/// `PipelineRequest.seen`.
+/// `PipelineRequest.seen` and `PipelineRequest.traces`.
 const SEEN: u32 = 2;
+const TRACES: u32 = 3;
 /// Fields and tags of `Request` and `Reply`. `part` has those that `plain` needs too.
 const ROUTE: u32 = 3;
 const SCAN: u8 = 0x7A;
@@ -121,17 +122,21 @@ impl Requests {
         0
     }
 
-    /// The field `traces`; empty if the message is damaged.
+    /// The first `count_max` items of the field `traces`; empty if the message is damaged.
     #[must_use]
-    pub fn traces(&self) -> Vec<v1::RequestTrace> {
-        /// A `PipelineRequest` without its other fields.
-        #[derive(Clone, PartialEq, Message)]
-        struct Traces {
-            #[prost(message, repeated, tag = "3")]
-            traces: Vec<v1::RequestTrace>,
+    pub fn traces(&self, count_max: usize) -> Vec<v1::RequestTrace> {
+        let mut rest: &[u8] = self.pieces.first().map_or(&[], |piece| piece);
+        let mut traces = Vec::new();
+        while rest.has_remaining() && traces.len() < count_max {
+            let read = decode_key(&mut rest).and_then(|(tag, wire_type)| match tag {
+                TRACES => message::merge_repeated(wire_type, &mut traces, &mut rest, DecodeContext::default()),
+                _ => skip_field(wire_type, tag, &mut rest, DecodeContext::default()),
+            });
+            if read.is_err() {
+                return Vec::new();
+            }
         }
-        let message: &[u8] = self.pieces.first().map_or(&[], |piece| piece);
-        Traces::decode(message).unwrap_or_default().traces
+        traces
     }
 }
 

@@ -217,6 +217,7 @@ async fn answer(
         Ok(sender) => sender,
         Err(error) => return Ok(kv_methods::refused(head.uri.path(), error).into_http()),
     };
+    origin.flow.set_client(sender.named_user());
     let turn = origin.newcomer.begin_call().await;
     if let Some(method) = Method::at(head.uri.path()) {
         return Ok(Box::pin(kv.call(method, sender, &head, body, &origin.flow))
@@ -228,7 +229,7 @@ async fn answer(
         kv.pipeline(Arc::clone(waits), sender, &head.headers, Inbox::new(&kv.0, body, Arc::clone(&origin.flow)))
     } else {
         head.extensions.insert(sender);
-        let body = Body::new(ReservingBody::new(body, Arc::clone(&origin.flow)));
+        let body = Body::new(ReservingBody::new(body, uri.clone(), Arc::clone(&origin.flow)));
         Box::pin(routed(routes.clone(), Request::from_parts(head, body))).await
     };
     if let Some(id) = cluster {

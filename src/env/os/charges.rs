@@ -20,6 +20,8 @@ pub struct Charged {
     pub processes: u64,
     /// Files on tmpfs, and other shared memory.
     pub tmpfs: u64,
+    /// The buffers of sockets. Only version 2 of control groups tells them.
+    pub sockets: u64,
 }
 
 impl Charges {
@@ -34,7 +36,11 @@ impl Charged {
     fn parse(text: &str) -> Self {
         // In version 1, only the totals include the groups below.
         let first = |names: &[&str]| names.iter().find_map(|name| figure(text, name)).unwrap_or(0);
-        Self { processes: first(&["total_rss", "anon"]), tmpfs: first(&["total_shmem", "shmem", "Shmem"]) }
+        Self {
+            processes: first(&["total_rss", "anon"]),
+            tmpfs: first(&["total_shmem", "shmem", "Shmem"]),
+            sockets: first(&["sock"]),
+        }
     }
 }
 
@@ -59,7 +65,8 @@ mod tests {
             ("AnonPages:  9 kB\nShmemHugePages: 1 kB\nShmem:      2 kB\n", 0, 2_048),
             ("", 0, 0),
         ] {
-            assert_eq!(Charged::parse(text), Charged { processes, tmpfs }, "{text}");
+            assert_eq!(Charged::parse(text), Charged { processes, tmpfs, sockets: 0 }, "{text}");
         }
+        assert_eq!(Charged::parse("sock_throttled 1\nsock 8\n").sockets, 8);
     }
 }

@@ -42,6 +42,14 @@ pub(super) const fn memory_without_proc() -> Option<u64> {
     None
 }
 
+/// Lets a socket take no more while it has this many bytes that it has not sent yet.
+///
+/// # Errors
+/// When it is no socket of TCP.
+pub fn limit_unsent_bytes(socket: &impl std::os::fd::AsFd, bytes: u32) -> io::Result<()> {
+    socket2::SockRef::from(socket).set_tcp_notsent_lowat(bytes)
+}
+
 /// The name of this machine.
 #[must_use]
 pub fn host_name() -> Option<String> {

@@ -95,6 +95,14 @@ pub fn open_direct(options: &mut OpenOptions, path: &Path) -> io::Result<File> {
 ///
 /// # Errors
 /// Always `Unsupported`.
+pub fn limit_unsent_bytes(_socket: &impl std::os::fd::AsFd, _bytes: u32) -> io::Result<()> {
+    Err(io::ErrorKind::Unsupported.into())
+}
+
+/// No safe call does that.
+///
+/// # Errors
+/// Always `Unsupported`.
 pub fn evict(_file: &File, _bytes: Option<Range<u64>>) -> io::Result<()> {
     Err(io::ErrorKind::Unsupported.into())
 }

@@ -38,7 +38,7 @@ use super::{
 };
 use meridian_base::{
     error::{Error, ErrorKind, Outcome, Reason},
-    key::Span,
+    key::{PartitionId, Span},
 };
 use meridian_client::{query, user_token};
 use meridian_node::Node;
@@ -180,6 +180,11 @@ impl Sender {
     /// The name of the user, if the sender is known as one.
     pub(super) fn user(&self) -> Option<&String> {
         if let Rights::Of(account) = &self.rights { Some(&account.name) } else { None }
+    }
+
+    /// The same, but not for the anonymous user, whose clients have nothing to do with each other.
+    pub(super) fn named_user(&self) -> Option<&str> {
+        self.user().filter(|_| !self.is_anonymous()).map(String::as_str)
     }
 
     /// Whether no request of the sender needs a check.
@@ -422,6 +427,30 @@ impl Process {
             true => Ok(()),
             false => Err(denied(account, &format!("needs a right on {keyspace}"))),
         })
+    }
+
+    /// As [`Self::check_sees`] or [`Self::check_admin`], for the keyspace of a partition. Returns its name.
+    ///
+    /// # Errors
+    /// `UNAUTHENTICATED`, `PERMISSION_DENIED`. The text is the same for a partition of another user as for one that does not exist.
+    pub(super) fn check_partition(&self, sender: &Sender, partition: u64, right: Right) -> Result<String, Error> {
+        let map = self.running().map(|running| running.responder.node().routing().map()).unwrap_or_default();
+        let keyspace = map.partition(PartitionId(partition)).and_then(|known| map.keyspaces().get(&known.keyspace));
+        // No keyspace can have the other name, so only those who may do everything learn that there is no partition.
+        let name = keyspace.map_or("an unknown partition", |keyspace| &keyspace.name);
+
+        self.check_keyspace(sender, |account| {
+            let (has_right, needed) = match right {
+                Right::Admin => (account.user.administers(name), "the right admin"),
+                _ => (account.user.sees(name), "a right"),
+            };
+            if has_right {
+                Ok(())
+            } else {
+                Err(denied(account, &format!("needs {needed} on the keyspace of p{partition}")))
+            }
+        })?;
+        Ok(name.to_owned())
     }
 
     /// Checks that the sender has a right on these keys of a keyspace. `None`: on any of its keys.

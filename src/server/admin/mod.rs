@@ -36,7 +36,11 @@ use meridian_base::{
 };
 use meridian_client::query;
 use meridian_node::{self as node, Node, Upgrade};
-use meridian_placement::{self as placement, access::ALL, diagnosis::Diagnosis};
+use meridian_placement::{
+    self as placement,
+    access::{ALL, Right},
+    diagnosis::Diagnosis,
+};
 use meridian_proto::{status_of, v1};
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -144,14 +148,6 @@ impl AdminService {
             memory: node.memory_use_of(other.id).map(explain::memory_to_pb),
         };
         Ok(v1::ListNodesReply { nodes: map.nodes().values().map(status).collect() })
-    }
-
-    /// The name of the keyspace to which a partition belongs.
-    fn keyspace_of(&self, partition: u64) -> String {
-        let map = self.node().map(|node| node.routing().map()).unwrap_or_default();
-        let keyspace = map.partition(PartitionId(partition)).and_then(|known| map.keyspaces().get(&known.keyspace));
-        // No keyspace can have the other name, so only those who may do everything learn that there is no partition.
-        keyspace.map_or_else(|| "an unknown partition".to_owned(), |keyspace| keyspace.name.clone())
     }
 
     async fn keyspaces(&self, sender: &Sender) -> Result<v1::ListKeyspacesReply, Error> {
@@ -306,13 +302,15 @@ impl AdminService {
         request: Request<v1::MergePartitionRequest>,
     ) -> Result<Response<v1::MergePartitionReply>, Status> {
         let (sender, request) = (Sender::of(&request), request.into_inner());
+        let keyspace =
+            self.0.check_partition(&sender, request.partition, Right::Admin).map_err(|error| status_of(&error))?;
         let what = format!("merge partition p{}", request.partition);
         let deadline = Instant::now() + DRIVER_DEADLINE;
         let merge = async {
             let node = self.node()?;
             reshape::merge(&node, &self.0.changes, request, deadline).await
         };
-        self.0.change(&sender, &self.keyspace_of(request.partition), &what, Ending::by(deadline), merge).await
+        self.0.change(&sender, &keyspace, &what, Ending::by(deadline), merge).await
     }
 
     async fn recover_partition(
@@ -320,6 +318,8 @@ impl AdminService {
         request: Request<v1::RecoverPartitionRequest>,
     ) -> Result<Response<v1::RecoverPartitionReply>, Status> {
         let (sender, request) = (Sender::of(&request), request.into_inner());
+        let keyspace =
+            self.0.check_partition(&sender, request.partition, Right::Admin).map_err(|error| status_of(&error))?;
         let what = format!("recover partition p{}", request.partition);
         let what = if request.accept_data_loss { &*what } else { "" };
         let deadline = Instant::now() + DRIVER_DEADLINE;
@@ -327,7 +327,7 @@ impl AdminService {
             let node = self.node()?;
             recover::partition(&node, &sender, &self.0.changes, request, deadline).await
         };
-        self.0.change(&sender, &self.keyspace_of(request.partition), what, Ending::by(deadline), recovery).await
+        self.0.change(&sender, &keyspace, what, Ending::by(deadline), recovery).await
     }
 
     pub(crate) async fn explain_partition(
@@ -335,10 +335,10 @@ impl AdminService {
         request: Request<v1::ExplainPartitionRequest>,
     ) -> Result<Response<v1::ExplainPartitionReply>, Status> {
         let (sender, id) = (Sender::of(&request), PartitionId(request.into_inner().partition));
-        self.0.check_sees(&sender, &self.keyspace_of(id.0)).map_err(|error| status_of(&error))?;
+        let keyspace = self.0.check_partition(&sender, id.0, Right::Read).map_err(|error| status_of(&error))?;
         let explanation = async {
             let node = self.node()?;
-            explain::partition(&node, id, sender.reads_all(&self.keyspace_of(id.0))).await
+            explain::partition(&node, id, sender.reads_all(&keyspace)).await
         };
         respond(explanation.await)
     }

@@ -64,6 +64,8 @@ const BODY_BYTES_MAX: usize = 256 << 10;
 /// Most bodies above [`SHORT_BODY_BYTES`] that are received at the same time.
 const LONG_BODIES_MAX: usize = 8;
 const SHORT_BODY_BYTES: usize = 16 << 10;
+/// A body must arrive within this time, because a long one holds a permit before its sender has logged in.
+const BODY_TIME_MAX: std::time::Duration = std::time::Duration::from_secs(30);
 /// Most pages that are open at the same time.
 const STREAMS_MAX: usize = 256;
 
@@ -284,11 +286,13 @@ fn json_response(value: &Value) -> Response<Body> {
 async fn read(body: Body, long_bodies: &Semaphore) -> Result<Vec<u8>, Refusal> {
     let too_long = |_| Refusal::new(StatusCode::PAYLOAD_TOO_LARGE, format!("at most {BODY_BYTES_MAX} bytes are read"));
     let busy = |_| Refusal::new(StatusCode::SERVICE_UNAVAILABLE, "too many long requests arrive at once; try again");
+    let late = |_| Refusal::new(StatusCode::REQUEST_TIMEOUT, "the request has not arrived in time");
 
+    let deadline = tokio::time::Instant::now() + BODY_TIME_MAX;
     let mut body = Limited::new(body, BODY_BYTES_MAX);
     let mut bytes = Vec::new();
     let mut permit = None;
-    while let Some(frame) = body.frame().await {
+    while let Some(frame) = tokio::time::timeout_at(deadline, body.frame()).await.map_err(late)? {
         bytes.extend_from_slice(&frame.map_err(too_long)?.into_data().unwrap_or_default());
         if permit.is_none() && bytes.len() > SHORT_BODY_BYTES {
             permit = Some(long_bodies.try_acquire().map_err(busy)?);
@@ -300,6 +304,15 @@ async fn read(body: Body, long_bodies: &Semaphore) -> Result<Vec<u8>, Refusal> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn an_unfinished_body_gives_its_permit_back() {
+        use futures_util::{StreamExt as _, stream};
+        let begun = stream::iter([Ok::<_, std::io::Error>(vec![0; SHORT_BODY_BYTES + 1])]).chain(stream::pending());
+        let permits = Semaphore::new(1);
+        assert_eq!(read(Body::from_stream(begun), &permits).await.err().unwrap().status, StatusCode::REQUEST_TIMEOUT);
+        assert_eq!(permits.available_permits(), 1);
+    }
 
     #[tokio::test]
     async fn long_bodies_are_refused() {

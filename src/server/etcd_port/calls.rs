@@ -9,6 +9,7 @@ use bytes::Bytes;
 use futures_util::stream::BoxStream;
 use http::HeaderMap;
 use meridian_etcd::{Fault, Method, Request};
+use meridian_placement::ETCD_KEYSPACE;
 use meridian_proto::frame::PREFIX_BYTES;
 use meridian_service::{
     etcd::{Call, Etcd, Lane},
@@ -62,6 +63,10 @@ impl Admitted {
         let patience = grpc_timeout(headers).map_or(PATIENCE_MAX, |asked| asked.min(PATIENCE_MAX));
         let requires_leader = headers.get("hasleader").is_some_and(|value| value == "true");
         let etcd = process.running()?.responder.etcd().store(client.store_of(&sender));
+        // The default store has no owner, so its users do not share.
+        let named_store = Some(&*etcd.name).filter(|name| *name != ETCD_KEYSPACE);
+        client.origin.flow.set_client(named_store.or_else(|| sender.named_user()));
+
         if let Some(name) = sender.unknown_name()
             && !rights::admits_unknown_name(&client, &etcd, name, Instant::now() + patience).await?
         {
@@ -75,6 +80,11 @@ impl Admitted {
             return Err(Fault::INVALID_TOKEN);
         }
         Ok(Self { process, client, method, sender, etcd, patience, requires_leader })
+    }
+
+    /// Most items in all lists of a request together.
+    pub(super) fn items_max(&self) -> usize {
+        meridian_etcd::all_ops_max(self.process.config.etcd_txn_ops_max)
     }
 
     /// The same call, for work that must be finished even if the client has a short timeout.

@@ -6,10 +6,12 @@ use crate::{
     health::HealthService,
     port::{
         flow::Flow,
+        item_counts::{self, ETCD_API},
         message::{self, Unreadable},
         response::{self, ResponseBody},
     },
 };
+use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use http::{Request, Response};
 use hyper::body::Incoming;
@@ -33,8 +35,11 @@ pub(super) async fn answer(
         let call = Admitted::new(process, client, method, &head.headers).await?;
         let bytes_max = call.process.config.etcd_request_bytes_max;
         let has_gzip = head.headers.get("grpc-encoding").is_some_and(|name| name == "gzip");
+        let items_max = call.items_max();
         if method.has_many_replies() {
-            let requests = message::read_all(body, bytes_max, has_gzip, flow).map_err(unreadable).boxed();
+            let uri = head.uri.clone();
+            let requests = message::read_all(body, bytes_max, has_gzip, flow).map_err(unreadable);
+            let requests = requests.map(move |request| with_few_items(uri.path(), request?, items_max)).boxed();
             let replies =
                 Box::pin(dispatch::stream(call, requests)).await?.map_ok(|reply| vec![reply]).map_err(status_of);
             return Ok(stream::response_of(replies).map(|body| ResponseBody::Stream(body, None)));
@@ -44,9 +49,16 @@ pub(super) async fn answer(
             false => timeout(call.patience, message::read(&mut body, bytes_max, &flow)).await,
         };
         let (message, _memory) = message.map_err(|_late| Fault::TIMED_OUT)?.map_err(unreadable)?;
+        let message = with_few_items(head.uri.path(), message, items_max)?;
         dispatch::answer(&call, message).await.map(response::of_message)
     };
     answered.await.unwrap_or_else(|fault| status_of(fault).into_http())
+}
+
+/// Returns a request unless it has too many items to be decoded.
+fn with_few_items(path: &str, request: Bytes, items_max: usize) -> Result<Bytes, Fault> {
+    item_counts::check_call(&ETCD_API, path, &request, items_max).map_err(|_| Fault::TOO_MANY_OPS)?;
+    Ok(request)
 }
 
 /// As [`message::read`].
@@ -54,7 +66,7 @@ async fn read_gzip(
     body: Incoming,
     bytes_max: usize,
     flow: Arc<Flow>,
-) -> Result<(bytes::Bytes, Option<ReceivedRequest>), Unreadable> {
+) -> Result<(Bytes, Option<ReceivedRequest>), Unreadable> {
     let mut messages = message::read_all(body, bytes_max, true, Arc::clone(&flow)).boxed();
     let first = messages.try_next().await?.ok_or(Unreadable::Incomplete)?;
     messages.try_next().await?;

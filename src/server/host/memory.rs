@@ -68,6 +68,8 @@ const fn sharing(limit: u64, charged: Charged, own: u64, has_files: bool) -> Opt
         Some("its data directory is on tmpfs, whose files take over a quarter of the memory")
     } else if all >= limit / 10 * 9 && all.saturating_sub(own) >= limit / 10 {
         Some("together with other processes, it takes over 90 % of what its control group allows")
+    } else if charged.sockets >= limit / 10 {
+        Some("the buffers of sockets take over a tenth of what its control group allows")
     } else {
         None
     }
@@ -95,13 +97,15 @@ mod tests {
 
     #[test]
     fn the_doctor_hears_of_other_users_of_the_memory_only_if_they_matter() {
-        let cause = |processes, tmpfs, own, has_files| sharing(100, Charged { processes, tmpfs }, own, has_files);
+        let cause =
+            |processes, tmpfs, own, has_files| sharing(100, Charged { processes, tmpfs, sockets: 9 }, own, has_files);
         assert_eq!(
             [cause(95, 0, 90, false), cause(60, 0, 20, false), cause(9, 9, 9, true), cause(9, 50, 9, false)],
             [None; 4]
         );
         assert!(cause(95, 0, 30, false).unwrap().contains("other processes"));
         assert!(cause(20, 30, 20, true).unwrap().contains("tmpfs"));
+        assert!(sharing(100, Charged { processes: 20, tmpfs: 0, sockets: 10 }, 20, false).unwrap().contains("sockets"));
     }
 
     #[tokio::test]

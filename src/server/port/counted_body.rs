@@ -2,10 +2,12 @@
 
 use super::{
     flow::{ArrivingMessage, Flow, PROGRESS_BYTES_MIN},
+    item_counts::{self, ADMIN_ITEMS_MAX, OWN_API},
     response::ResponseBody,
     stream_holds::StreamHold,
 };
 use bytes::{Buf, Bytes};
+use http::Uri;
 use hyper::body::{Body, Frame, Incoming};
 use meridian_base::error::Error;
 use meridian_proto::{frame::PREFIX_BYTES, status_of};
@@ -19,23 +21,30 @@ use tonic::Status;
 /// tonic refuses longer messages by their prefix. The import of etcd's largest row fits.
 pub(crate) const TONIC_BYTES_MAX: usize = 8 << 20;
 
-/// A request for tonic, whose large messages reserve their memory.
+/// A request for tonic, whose large messages reserve their memory and have their items counted.
 pub(crate) struct ReservingBody {
     body: Incoming,
     flow: Arc<Flow>,
+    uri: Uri,
     prefix: Vec<u8>,
     /// The bytes that the current message lacks after its prefix.
     missing: usize,
     arriving: Option<ArrivingMessage>,
+    /// A copy of the current message, if that is long enough for too many items.
+    copy: Option<Vec<u8>>,
 }
 
 impl ReservingBody {
-    pub(crate) const fn new(body: Incoming, flow: Arc<Flow>) -> Self {
-        Self { body, flow, prefix: Vec::new(), missing: 0, arriving: None }
+    pub(crate) const fn new(body: Incoming, uri: Uri, flow: Arc<Flow>) -> Self {
+        Self { body, flow, uri, prefix: Vec::new(), missing: 0, arriving: None, copy: None }
     }
 
     fn follow(&mut self, mut piece: &[u8]) -> Result<(), Error> {
         while piece.len() >= self.missing {
+            if let Some(mut message) = self.copy.take() {
+                message.extend_from_slice(&piece[..self.missing]);
+                self.check_items(&message)?;
+            }
             piece.advance(std::mem::take(&mut self.missing));
             self.arriving = None;
             let Ok(byte) = piece.try_get_u8() else { return Ok(()) };
@@ -45,12 +54,21 @@ impl ReservingBody {
                 self.missing = (&self.prefix[1..]).get_u32() as usize;
                 self.prefix.clear();
                 self.arriving = self.flow.reserve(self.missing.min(TONIC_BYTES_MAX))?;
+                self.copy = (ADMIN_ITEMS_MAX..=TONIC_BYTES_MAX).contains(&self.missing).then(Vec::new);
             }
         }
 
         self.missing -= piece.len();
+        self.copy.iter_mut().for_each(|message| message.extend_from_slice(piece));
         self.arriving.iter().for_each(|message| self.flow.expect(message, self.missing));
         Ok(())
+    }
+
+    /// tonic has not got the last piece of the message yet, so it decodes nothing after an error.
+    fn check_items(&self, message: &[u8]) -> Result<(), Error> {
+        item_counts::check_call(&OWN_API, self.uri.path(), message, ADMIN_ITEMS_MAX).map_err(|excess| {
+            Error::field(excess.field, format!("the lists of a request may have {ADMIN_ITEMS_MAX} items together"))
+        })
     }
 }
 

@@ -9,7 +9,7 @@ use super::{
 };
 use futures_util::FutureExt as _;
 use meridian_base::error::Error;
-use meridian_node::{Node, ReceivedRequest, RequestAccount, ReservedRequest, ResponseBudget};
+use meridian_node::{Node, ReceivedRequest, RequestAccount, ReservedRequest, ResponseBudget, SMALL_CALL_BYTES};
 use std::{
     pin::Pin,
     sync::{
@@ -22,7 +22,7 @@ use std::{
 use tokio::time::{Instant, Sleep, sleep};
 
 /// Shorter messages reserve nothing, and so never wait.
-pub(crate) const RESERVED_BYTES_MIN: usize = 16 << 10;
+const RESERVED_BYTES_MIN: usize = 16 << 10;
 /// A busy connection is not closed for stalled streams with fewer bytes.
 const STALLED_BYTES_MIN: usize = 64 << 10;
 /// Pings and heartbeats stay below this many bytes. Shorter answers hold no memory worth a connection.
@@ -71,12 +71,40 @@ impl Flow {
         Some(self.budgets.get_or_init(|| (node.request_budget().account(), Arc::clone(node.response_budget()))))
     }
 
+    /// Counts later requests for the share of this user or store. Without a name, the connection has a share of its own.
+    #[inline]
+    pub(crate) fn set_client(&self, name: Option<&str>) {
+        self.budgets.get().into_iter().for_each(|(requests, _)| requests.set_client(name));
+    }
+
     /// Reserves memory for a message that has begun to arrive. `None`: it needs none.
     pub(crate) fn reserve(&self, bytes: usize) -> Result<Option<ArrivingMessage>, Error> {
         let Some(account) = self.account_for(bytes) else { return Ok(None) };
         let message = ArrivingMessage { reserved: account.reserve(bytes as u64)?, hold: self.requests.begin() };
         message.hold.add(bytes);
         Ok(Some(message))
+    }
+
+    /// Keeps memory reserved for a message of unknown length. It counts as a small call for as long as it can be one.
+    pub(crate) fn follow_unknown(
+        &self,
+        arriving: &mut Option<ArrivingMessage>,
+        arrived: usize,
+        bytes_max: usize,
+    ) -> Result<(), Error> {
+        if arrived < RESERVED_BYTES_MIN {
+            return Ok(());
+        }
+
+        let small = SMALL_CALL_BYTES as usize;
+        let bytes = if arrived <= small { small.min(bytes_max) } else { bytes_max };
+        if arriving.as_ref().is_none_or(|message| message.reserved.bytes() < bytes as u64) {
+            // The smaller one goes first. Beside it, the larger one would be refused instead of waiting.
+            *arriving = None;
+            *arriving = self.reserve(bytes)?;
+        }
+        arriving.iter().for_each(|message| self.expect(message, bytes.saturating_sub(arrived)));
+        Ok(())
     }
 
     /// Counts a message that has arrived in one piece.
@@ -106,6 +134,7 @@ impl Flow {
     /// Notes that a message has grown, and still lacks this many bytes.
     pub(crate) fn expect(&self, message: &ArrivingMessage, missing: usize) {
         message.hold.note_progress();
+        message.reserved.note_missing(missing as u64);
         self.expected_until.store(self.read_bytes.load(Relaxed) + missing, Relaxed);
     }
 
@@ -236,10 +265,10 @@ mod tests {
         let budget = RequestBudget::new(1);
         let mut valve = Valve::default();
         valve.flow.budgets.set((budget.account(), ResponseBudget::new(1))).unwrap();
-        let other = budget.account().reserve(1).unwrap();
+        let other = budget.account().reserve(1 << 20).unwrap();
         assert_eq!(valve.socket_bytes(), None);
 
-        let _waiting = valve.flow.reserve(RESERVED_BYTES_MIN).unwrap();
+        let _waiting = valve.flow.reserve(1 << 20).unwrap();
         assert_eq!([valve.socket_bytes(), valve.socket_bytes()], [Some(NARROW_SOCKET_BYTES), None]);
         drop(other);
         assert_eq!(valve.socket_bytes(), None);

@@ -3,7 +3,7 @@
 //! Most of them are operations, and come from the table of [`Op`]. Any user may call them. The rights that a call needs
 //! follow from the keys that its operation touches.
 
-use super::message::Unreadable;
+use super::{item_counts::TooManyItems, message::Unreadable};
 use bytes::Bytes;
 use meridian_base::error::{Error, Outcome, Reason};
 use meridian_client::query;
@@ -63,6 +63,14 @@ pub(crate) fn unreadable(path: &str, why: Unreadable, bytes_max: usize) -> Statu
             status
         }
     }
+}
+
+/// The error for a request that is not decoded because of its items. `limit` is that of a batch.
+pub(crate) fn too_many_items(TooManyItems { field }: TooManyItems<'static>, limit: usize) -> Error {
+    let message = format!("the request has too many {field}, the limit is {limit}; send several");
+    let may_write = !matches!(field, "keys" | "keyspaces");
+    let error = Error::new(Reason::BatchTooLarge, message).with("limit", limit).in_field(field);
+    Error { outcome: may_write.then_some(Outcome::NotApplied), ..error }
 }
 
 /// The status of a call whose bytes are no message. gRPC prescribes `INTERNAL` for it.

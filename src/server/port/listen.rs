@@ -18,7 +18,7 @@ use super::{
     flow::{Flow, Valve},
     newcomers::{Newcomer, Newcomers},
     rare::Rare,
-    refusals,
+    refusals, sockets,
 };
 use futures_util::{StreamExt as _, stream};
 use meridian_base::error::{Error, ErrorKind};
@@ -203,14 +203,10 @@ impl Connection<net::Stream> {
         let Self { stream, killed, dead, guests_max, .. } = self;
         let valve = Valve::of(&newcomer);
         let newcomer = Some(newcomer);
-        let wrap = move |stream| Connection {
-            stream: CoalescedStream::new(stream),
-            killed,
-            dead,
-            newcomer,
-            guests_max,
-            valve,
-            filter: Some(Box::default()),
+        let wrap = move |stream: Stream| {
+            sockets::prepare_for_client(stream.socket());
+            let stream = CoalescedStream::new(stream);
+            Connection { stream, killed, dead, newcomer, guests_max, valve, filter: Some(Box::default()) }
         };
         (stream.into_inner(), wrap)
     }
@@ -259,25 +255,27 @@ impl AsyncRead for Connection<Stream> {
             let _only_saves_memory = socket2::SockRef::from(socket).set_recv_buffer_size(bytes);
         }
 
-        let is_unknown = this.newcomer.as_ref().is_some_and(|newcomer| newcomer.poll_may_read(cx).is_pending());
-        if is_unknown || this.valve.poll_may_read(cx).is_pending() {
-            this.stream.nothing_to_read(cx)?;
-            return Poll::Pending;
-        }
+        // Bytes count at the socket, because the filter drops some.
+        let Self { stream, newcomer, valve, filter, .. } = this;
+        let mut read_socket = |piece: &mut ReadBuf<'_>| {
+            let is_unknown = newcomer.as_ref().is_some_and(|newcomer| newcomer.poll_may_read(cx).is_pending());
+            if is_unknown || valve.poll_may_read(cx).is_pending() {
+                stream.nothing_to_read(cx)?;
+                return Poll::Pending;
+            }
 
-        let before = buf.filled().len();
-        let read = match &mut this.filter {
-            None => Pin::new(&mut this.stream).poll_read(cx, buf),
-            Some(filter) => filter.poll_read(buf, |piece| Pin::new(&mut this.stream).poll_read(cx, piece)),
+            let before = piece.filled().len();
+            let read = Pin::new(&mut *stream).poll_read(cx, piece);
+            let bytes = piece.filled().len() - before;
+            valve.count_read(bytes);
+            newcomer.iter().for_each(|newcomer| newcomer.count_read(bytes));
+            newcomer.take_if(|newcomer| newcomer.is_recognized());
+            read
         };
-        this.filter.take_if(|filter| filter.is_done());
-        let bytes = buf.filled().len() - before;
 
-        this.valve.count_read(bytes);
-        if let Some(newcomer) = &this.newcomer {
-            newcomer.count_read(bytes);
-            this.newcomer.take_if(|newcomer| newcomer.is_recognized());
-        }
+        let Some(active) = filter else { return read_socket(buf) };
+        let read = active.poll_read(buf, read_socket);
+        filter.take_if(|filter| filter.is_done());
         read
     }
 }

@@ -1,10 +1,12 @@
 //! Divides a message of a pipeline into bundles: the requests that are executed together.
 
+use crate::port::{item_counts, kv_methods::too_many_items};
 use bytes::Buf as _;
+use meridian_base::error::Error;
 use meridian_placement::Map;
 use meridian_proto::{
-    batch::Requests,
-    op::{self, Op},
+    batch::{self, Part, Requests},
+    op::{self, Op, Rows},
     plain,
 };
 use meridian_service::{
@@ -13,7 +15,7 @@ use meridian_service::{
     writes::across::is_across,
 };
 use meridian_telemetry::traces::{self, Span};
-use prost::{DecodeError, Message as _};
+use prost::DecodeError;
 use std::collections::BTreeMap;
 
 /// A bundle for one partition takes no further scan once its scans ask for this many rows. Its answers then leave while they are in
@@ -23,6 +25,30 @@ pub(super) const ROUTED_BUNDLE_ROWS: usize = 256;
 /// A request is compared with this many bundles, the latest first, before it begins a new one.
 const BUNDLES_LOOKED_AT_MAX: usize = 128;
 
+/// A message is decoded in slices of about this many requests and items, because they take far more memory then.
+const SLICE_ITEMS: usize = 8_192;
+
+/// What is the same for all requests of a message.
+#[derive(Clone, Copy)]
+pub(super) struct Bundling<'a> {
+    pub(super) message_bytes: usize,
+    /// Most requests of a bundle.
+    pub(super) bundle_max: usize,
+    pub(super) batch_items_max: usize,
+    pub(super) map: Option<&'a Map>,
+    pub(super) spans: &'a ClientSpans,
+}
+
+/// The next requests of a message.
+#[derive(Default)]
+pub(super) struct MessageSlice {
+    pub(super) bundles: Vec<Vec<op::Request>>,
+    /// The ids of the requests that were not decoded, and why.
+    pub(super) refused: Vec<(u64, Error)>,
+    /// Whether the message may have more.
+    pub(super) is_full: bool,
+}
+
 /// The spans of a client, by the ids of its requests.
 pub(super) type ClientSpans = BTreeMap<u64, Span>;
 
@@ -31,7 +57,7 @@ pub(super) fn client_spans(message: &Requests) -> ClientSpans {
     if !traces::is_installed() {
         return ClientSpans::new();
     }
-    let traces = message.traces().into_iter();
+    let traces = message.traces(SLICE_ITEMS).into_iter();
     traces
         .filter_map(|trace| Some((trace.id, Span::of_sampled_client(&trace.traceparent, &trace.tracestate)?)))
         .collect()
@@ -48,26 +74,49 @@ pub(super) fn is_watch(bundle: &[op::Request]) -> bool {
     matches!(bundle, [op::Request { op: Some(op), .. }] if matches!(op, Op::Watch(_)) || op.waits_for_lock())
 }
 
-/// Divides the requests of a message into bundles of at most `bundle_max`, in the order of the first request of each. A
+/// The items in the lists of a request.
+fn items_of(op: &Op) -> usize {
+    match op.facts().rows {
+        Rows::None | Rows::One(_) | Rows::Range(..) => 0,
+        Rows::Many(keys) => keys.len(),
+        Rows::Items(items) => items.len(),
+        Rows::Keyspaces(names) => names.len(),
+        Rows::Transaction(transaction) => {
+            transaction.checks.len() + transaction.ranges.len() + transaction.writes.len()
+        }
+    }
+}
+
+/// Divides the next requests of a message into bundles, in the order of the first request of each. A
 /// write to several partitions of the map stays alone, because it can wait for long. So does a request with a span.
 ///
 /// # Errors
 /// When a request cannot be read.
-pub(super) fn bundles(
-    message: Requests,
-    bundle_max: usize,
-    map: Option<&Map>,
-    spans: &ClientSpans,
-) -> Result<Vec<Vec<op::Request>>, DecodeError> {
+pub(super) fn next_slice(
+    parts: &mut impl Iterator<Item = Result<Part, DecodeError>>,
+    Bundling { message_bytes, bundle_max, batch_items_max, map, spans }: Bundling<'_>,
+) -> Result<MessageSlice, DecodeError> {
     let mut bundles: Vec<Vec<op::Request>> = Vec::new();
-    let all_bytes = message.encoded_len();
+    let mut refused = Vec::new();
+    let mut items = 0;
     let mut alone = Vec::new();
     // The partition of each bundle, and the rows that its scans ask for.
     let mut loads: Vec<(Option<u64>, usize)> = Vec::new();
-    for part in message.parts() {
+    while items < SLICE_ITEMS
+        && let Some(part) = parts.next()
+    {
         let part = part?;
         let bytes = part.remaining();
+        items += 1;
+        // A node receives a message in one piece. Requests and replies have their ids in the same field.
+        if let Err(excess) = item_counts::check_pipelined(part.first_ref(), item_counts::row_items_max(batch_items_max))
+        {
+            refused.push((batch::reply_id(&part)?, too_many_items(excess, batch_items_max)));
+            continue;
+        }
+
         let request = plain::read_request(part)?;
+        items += request.op.as_ref().map_or(0, items_of);
         if spans.contains_key(&request.id) || map.is_some_and(|map| is_across(map, &request)) {
             alone.push(vec![request]);
             continue;
@@ -88,7 +137,8 @@ pub(super) fn bundles(
             None => {
                 // Allocates once if all requests are alike and equally long. `bytes` is not 0 then, because a request
                 // that can be bundled has an operation. With many bundles, each gets less.
-                let room = if fits(&request) { (all_bytes / bytes).min(bundle_max) / (1 + bundles.len()) } else { 1 };
+                let room =
+                    if fits(&request) { (message_bytes / bytes).min(bundle_max) / (1 + bundles.len()) } else { 1 };
                 let mut bundle = Vec::with_capacity(room.min(rows_max.div_ceil(rows.max(1))));
                 bundle.push(request);
                 bundles.push(bundle);
@@ -97,7 +147,7 @@ pub(super) fn bundles(
         }
     }
     bundles.append(&mut alone);
-    Ok(bundles)
+    Ok(MessageSlice { bundles, refused, is_full: items >= SLICE_ITEMS })
 }
 
 #[cfg(test)]
@@ -111,6 +161,21 @@ mod tests {
 
     fn request(id: u64, partition: u64, op: Op) -> op::Request {
         op::Request { id, deadline_ms: 0, route: Some(v1::Route { partition, tokens: None }), op: Some(op) }
+    }
+
+    fn bundles(requests: &[op::Request], spans: &ClientSpans) -> Vec<Vec<op::Request>> {
+        let bundling =
+            Bundling { message_bytes: 100, bundle_max: BUNDLE_MAX, batch_items_max: 1_000, map: None, spans };
+        next_slice(&mut Batch::of(requests).parts(), bundling).unwrap().bundles
+    }
+
+    #[test]
+    fn a_slice_ends_when_it_has_many_requests_or_items() {
+        let batch = Op::BatchGet(v1::BatchGetRequest { keys: vec![Default::default(); 1_000], ..Default::default() });
+        for (op, in_slice) in [(get(Consistency::Lease), SLICE_ITEMS), (batch, 9)] {
+            let requests = vec![request(1, 1, op); in_slice + 1];
+            assert_eq!(bundles(&requests, &ClientSpans::new()).concat().len(), in_slice);
+        }
     }
 
     fn get(consistency: Consistency) -> Op {
@@ -135,12 +200,10 @@ mod tests {
             op::Request { route: None, ..request(10, 1, put()) },
             op::Request { route: None, ..request(11, 1, put()) },
         ];
-        let ids: Vec<Vec<u64>> =
-            bundles(Requests::of_pieces(Batch::of(&requests).into_pieces()), BUNDLE_MAX, None, &ClientSpans::new())
-                .unwrap()
-                .iter()
-                .map(|bundle| bundle.iter().map(|request| request.id).collect())
-                .collect();
+        let ids: Vec<Vec<u64>> = bundles(&requests, &ClientSpans::new())
+            .iter()
+            .map(|bundle| bundle.iter().map(|request| request.id).collect())
+            .collect();
         let want: [&[u64]; 8] = [&[1, 5], &[2], &[3, 6], &[4], &[7], &[8], &[9], &[10, 11]];
         assert_eq!(ids, want);
     }
@@ -152,8 +215,7 @@ mod tests {
         let ops = [get(Consistency::Lease), wait.clone(), get(Consistency::Lease), wait, get(Consistency::Lease)];
         let requests: Vec<_> =
             (1..).zip(ops).map(|(id, op)| op::Request { route: None, ..request(id, 0, op) }).collect();
-        let message = Requests::of_pieces(Batch::of(&requests).into_pieces());
-        let bundles = bundles(message, BUNDLE_MAX, None, &[(3, Span::default())].into()).unwrap();
+        let bundles = bundles(&requests, &[(3, Span::default())].into());
         let shapes: Vec<_> = bundles.iter().map(|bundle| (bundle[0].id, bundle.len(), is_watch(bundle))).collect();
         assert_eq!(shapes, [(1, 2, false), (2, 1, true), (4, 1, true), (3, 1, false)]);
     }
@@ -161,12 +223,7 @@ mod tests {
     #[test]
     fn bundles_are_bounded() {
         let requests: Vec<_> = (0..BUNDLE_MAX as u64 + 1).map(|id| request(id, 1, get(Consistency::Lease))).collect();
-        let sizes: Vec<usize> =
-            bundles(Requests::of_pieces(Batch::of(&requests).into_pieces()), BUNDLE_MAX, None, &ClientSpans::new())
-                .unwrap()
-                .iter()
-                .map(Vec::len)
-                .collect();
+        let sizes: Vec<usize> = bundles(&requests, &ClientSpans::new()).iter().map(Vec::len).collect();
         assert_eq!(sizes, [BUNDLE_MAX, 1]);
     }
 
@@ -175,8 +232,7 @@ mod tests {
         let scan = |limit| Op::Scan(v1::ScanRequest { limit: Some(limit), ..Default::default() });
         let ops = [vec![scan(64); 6], vec![Op::Count(Default::default()); 3], vec![scan(257); 2]].concat();
         let requests: Vec<_> = (1..).zip(ops).map(|(id, op)| request(id, 1, op)).collect();
-        let message = Requests::of_pieces(Batch::of(&requests).into_pieces());
-        let bundles = bundles(message, BUNDLE_MAX, None, &ClientSpans::new()).unwrap();
+        let bundles = bundles(&requests, &ClientSpans::new());
         assert_eq!(bundles.iter().map(Vec::len).collect::<Vec<_>>(), [4, 2, 3, 1, 1]);
     }
 }

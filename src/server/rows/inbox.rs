@@ -114,7 +114,7 @@ impl Inbox {
     }
 }
 
-/// The error for a message of which nothing is executed.
+/// The error for a message that is damaged. Of one with thousands of requests, the first ones may have been executed.
 pub(super) fn unreadable(why: impl Display) -> Error {
     Error::field("requests", format!("a message of the pipeline cannot be read: {why}"))
 }

@@ -11,7 +11,8 @@ use crate::{
     access::Sender,
     port::{
         flow::Flow,
-        kv_methods::{Method, damaged, refused, unreadable},
+        item_counts::{self, OWN_API},
+        kv_methods::{Method, damaged, refused, too_many_items, unreadable},
         message,
         response::{self, ResponseBody},
     },
@@ -65,6 +66,10 @@ impl KvService {
             }
             why => unreadable(path, why, bytes_max),
         })?;
+        let batch_items_max = self.0.limits.batch_items_max;
+        item_counts::check_call(&OWN_API, path, &message, item_counts::row_items_max(batch_items_max))
+            .map_err(|excess| status_of(&too_many_items(excess, batch_items_max)))?;
+
         // The default of the node does not include the time in which a slow client sends its message.
         let deadline = if asked.is_some() { end } else { Instant::now() + patience(None, self.0.deadline_default) };
         let damaged = |error: DecodeError| damaged(path, error);

@@ -26,7 +26,7 @@
 //! applied". So the client library sends them to other nodes. The [`Inbox`] then ends, and the stream ends after the last answer.
 
 use super::{
-    bundles::{ClientSpans, bundles, client_spans, is_watch},
+    bundles::{Bundling, ClientSpans, client_spans, is_watch, next_slice},
     heartbeats::Heartbeats,
     inbox::{Inbox, unreadable},
     job::{Job, Way, read_at_once},
@@ -45,13 +45,14 @@ use meridian_client::consistency::ReadLevel;
 use meridian_node::{Node, ReceivedRequest};
 use meridian_proto::{
     self as proto,
-    batch::{self, Requests},
+    batch::{self, Part, Requests},
     frame::PREFIX_BYTES,
     op::{self, Answer, Op},
     stream,
 };
 use meridian_service::{collector::BUNDLE_MAX, is_short_read};
 use meridian_telemetry::traces::Span;
+use prost::DecodeError;
 use std::{
     collections::VecDeque,
     pin::Pin,
@@ -68,12 +69,16 @@ const WATCHES_MAX: usize = 65_536;
 /// Room with which a message begins: enough for a small row.
 const FIRST_BYTES: usize = 512;
 
+type Parts = Box<dyn Iterator<Item = Result<Part, DecodeError>> + Send>;
+
 /// The body of the response to a pipeline.
 pub(crate) struct Pipeline {
     process: Arc<Process>,
     inbox: Inbox,
     /// The bundles of the last message that have not begun.
     backlog: VecDeque<Vec<op::Request>>,
+    /// The requests of that message that are not decoded yet, and its length.
+    undecoded: Option<(Parts, usize)>,
     client: Client,
     heartbeats: Option<Heartbeats>,
     /// Frames that hyper has not taken yet.
@@ -144,6 +149,7 @@ impl Pipeline {
             process,
             inbox,
             backlog: VecDeque::new(),
+            undecoded: None,
             client,
             heartbeats,
             frames: VecDeque::new(),
@@ -194,27 +200,57 @@ impl Pipeline {
                 let bundle = self.backlog.pop_front().expect("it was just seen");
                 let is_lone = self.backlog.is_empty() && self.client.outbox.taken(Place::Executing) == 0;
                 self.process.scope.enter(|| self.client.begin(&self.process, bundle, is_lone));
+            } else if let Some((mut parts, message_bytes)) = self.undecoded.take() {
+                if self.fill_backlog(&mut parts, message_bytes)? {
+                    self.undecoded = Some((parts, message_bytes));
+                }
             } else {
                 let Some(message) = ready!(self.inbox.poll_next(cx))? else { return Poll::Ready(Ok(())) };
                 self.client.memory = self.inbox.take_memory().map(Arc::new);
-                self.divide(Requests::of_pieces(vec![message]))?;
+                self.divide(message)?;
             }
             turn.made_progress();
         }
         Poll::Pending
     }
 
-    /// Makes a message the backlog.
-    fn divide(&mut self, message: Requests) -> Result<(), Error> {
-        let map = self.process.running.load().as_ref().map(|running| {
+    /// Makes a message the backlog. Of a long one, the rest is decoded when the backlog is empty again.
+    fn divide(&mut self, message: Bytes) -> Result<(), Error> {
+        let message_bytes = message.len();
+        let message = Requests::of_pieces(vec![message]);
+        if let Some(running) = &*self.process.running.load() {
             running.responder.node().see(message.seen());
-            running.responder.node().routing().look()
-        });
-        let bundle_max = if self.client.pass_to.is_some() { 1 } else { BUNDLE_MAX };
+        }
         self.client.spans = client_spans(&message);
-        let map = map.as_ref().map(|map| &***map);
-        self.backlog = bundles(message, bundle_max, map, &self.client.spans).map_err(unreadable)?.into();
+
+        let mut parts = message.parts();
+        if self.fill_backlog(&mut parts, message_bytes)? {
+            self.undecoded = Some((Box::new(parts), message_bytes));
+        }
         Ok(())
+    }
+
+    /// Decodes the next requests of a message. Returns whether it may have more.
+    fn fill_backlog(
+        &mut self,
+        parts: &mut impl Iterator<Item = Result<Part, DecodeError>>,
+        message_bytes: usize,
+    ) -> Result<bool, Error> {
+        let map = self.process.running.load().as_ref().map(|running| running.responder.node().routing().look());
+        let bundling = Bundling {
+            message_bytes,
+            bundle_max: if self.client.pass_to.is_some() { 1 } else { BUNDLE_MAX },
+            batch_items_max: self.process.limits.batch_items_max,
+            map: map.as_ref().map(|map| &***map),
+            spans: &self.client.spans,
+        };
+        let slice = next_slice(parts, bundling).map_err(unreadable)?;
+
+        for (id, error) in &slice.refused {
+            put_refusal(&mut self.client.at_once, *id, error);
+        }
+        self.backlog = slice.bundles.into();
+        Ok(slice.is_full)
     }
 
     /// The message with the answers that did not wait.
@@ -285,7 +321,7 @@ impl Client {
 
     fn watch(&mut self, process: &Arc<Process>, requests: Vec<op::Request>) {
         if self.outbox.taken(Place::Watching) == WATCHES_MAX {
-            return put_refusal(&mut self.at_once, &requests[0], &too_many_watches());
+            return put_refusal(&mut self.at_once, requests[0].id, &too_many_watches());
         }
         meridian_env::spawn(self.job(Place::Watching, requests).answer_watch(Arc::clone(process), self.pass_to));
     }
@@ -318,7 +354,7 @@ impl Client {
         requests.retain(|request| {
             let Err(error) = check(request) else { return true };
             process.count_failure(error.kind().as_str());
-            put_refusal(&mut self.at_once, request, &error);
+            put_refusal(&mut self.at_once, request.id, &error);
             false
         });
     }
@@ -333,8 +369,8 @@ fn begun(message: &mut Vec<u8>) -> &mut Vec<u8> {
     message
 }
 
-fn put_refusal(message: &mut Vec<u8>, request: &op::Request, error: &Error) {
-    batch::put_answer(begun(message), request.id, Answer::Error(error.into()), false);
+fn put_refusal(message: &mut Vec<u8>, id: u64, error: &Error) {
+    batch::put_answer(begun(message), id, Answer::Error(error.into()), false);
 }
 
 fn too_many_watches() -> Error {

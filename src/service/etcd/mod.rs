@@ -13,7 +13,7 @@
 //! | `elections` | the services `Lock` and `Election` |
 //! | `service` | decides which node executes a request, and tries again; creates the store |
 //! | `health` | answers probes, and knows the alarms |
-//! | `watch` | the service `Watch` |
+//! | `watch`, `watch_memory` | the service `Watch`; the memory of the watches of a store |
 //! | `export` | the file of `etcdctl snapshot save` |
 //! | `members`, `figures` | list the members of a store; its size and load |
 //! | `stores` | finds a store by its name, and answers other nodes |
@@ -40,6 +40,7 @@ mod revision_floor;
 mod service;
 mod stores;
 mod watch;
+mod watch_memory;
 
 pub use forwarding::Call;
 pub use health::Probe;

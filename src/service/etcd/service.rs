@@ -18,6 +18,7 @@ use super::{
     pace::{Pace, Rate},
     relay::{self, Ask, Inlet},
     replica::{Replica, cluster_id_of, full_members, members_of, not_open, store_of},
+    watch_memory::WatchMemory,
 };
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -93,6 +94,7 @@ pub struct Etcd {
     pub(super) in_use: AtomicU64,
     rate: Arc<Rate>,
     pub(super) answers: Arc<Answers>,
+    pub(super) watch_memory: Arc<WatchMemory>,
     cluster_id: u64,
     /// The highest log index of the writes that this node has passed on.
     passed_on: Mutex<(PartitionId, u64)>,
@@ -119,6 +121,7 @@ impl Etcd {
             in_use: AtomicU64::new(0),
             rate: Arc::clone(&shared.rate),
             answers: Answers::new(node.response_budget(), &shared.overdraft),
+            watch_memory: Arc::default(),
             cluster_id: cluster_id_of(&node, name),
             passed_on: Mutex::default(),
             members: Members::new(Arc::clone(&shared.own)),

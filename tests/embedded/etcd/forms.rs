@@ -175,3 +175,24 @@ async fn a_websocket_reserves_memory_for_a_long_message() {
     drop(socket);
     eventually("it is free", async || (node.request_budget().used().0 == 0).then_some(())).await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_websocket_ends_with_a_close_frame_that_says_why() {
+    let _time = virtual_time();
+    let (cluster, _) = start(1).await;
+    let too_long = [[0x81, 0xFF].as_slice(), &(4_u64 << 20).to_be_bytes(), &[0; 4]].concat();
+    let cases: [(&[u8], u16); 4] = [
+        (&[0x88, 0x82, 0, 0, 0, 0, 0x03, 0xE8], 1000),
+        (&[0x83, 0x80, 0, 0, 0, 0], 1002),
+        (&[0x81, 0x81, 0, 0, 0, 0, 0xFF], 1007),
+        (&too_long, 1009),
+    ];
+
+    for (sent, code) in cases {
+        let mut socket = Socket::open(cluster.dev.etcd_addresses()[0], "watch", &[]).await.unwrap();
+        socket.ask(json!({ "create_request": { "key": "aw==" } })).await;
+        socket.0.get_mut().write_all(sent).await.unwrap();
+        let Message::Close(Some(close)) = socket.next().await else { panic!("there is no close frame with {code}") };
+        assert_eq!(u16::from(close.code), code);
+    }
+}

@@ -8,8 +8,11 @@ use super::{
 };
 use crate::support::{Cluster, virtual_time};
 use meridian::{
-    etcd::{Fault, Method, ROW_BYTES_MAX, pb},
-    node::config::NodeConfig,
+    etcd::{
+        Fault, Method, ROW_BYTES_MAX,
+        pb::{self, watch_request::RequestUnion},
+    },
+    node::config::{BudgetSettings, NodeConfig},
 };
 use tonic::Status;
 
@@ -47,4 +50,30 @@ async fn raised_limits_hold_at_each_node_and_their_keys_are_restored_anywhere() 
     assert!(callers[0].read(range("z", "")).await.unwrap().kvs[0].value == largest);
     is(put_many(&callers[0], 129, 1).await, &Fault::TOO_MANY_OPS);
     is(put_many(&callers[0], 2, 1 << 20).await, &Fault::TOO_LARGE);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_watches_of_a_store_take_a_limited_part_of_the_memory() {
+    let _time = virtual_time();
+    let budgets = BudgetSettings { memory_bytes_max: Some(256 << 20), ..BudgetSettings::default() };
+    let cluster = Cluster::start_with(1, 1, NodeConfig { budgets, ..with_port() }).await;
+    let caller = Caller::of(cluster.dev.etcd_addresses()[0]);
+    caller.put("k", "v", 0).await.unwrap();
+    tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+
+    let create = pb::WatchCreateRequest { key: vec![1; 1 << 20].into(), ..Default::default() };
+    let mut stream = caller.watch(create.clone()).await.unwrap();
+    assert!(stream.next().await.unwrap().created);
+    let mut ask = async |request| {
+        stream.send(request).await;
+        stream.next().await.unwrap()
+    };
+    for _ in 1..31 {
+        assert!(!ask(RequestUnion::CreateRequest(create.clone())).await.canceled);
+    }
+    let refused = ask(RequestUnion::CreateRequest(create.clone())).await;
+    assert!(refused.cancel_reason.contains("64 MiB"), "{refused:?}");
+
+    ask(RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id: 1 })).await;
+    assert!(!ask(RequestUnion::CreateRequest(create)).await.canceled);
 }

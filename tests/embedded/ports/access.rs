@@ -425,6 +425,32 @@ async fn neither_headers_nor_other_nodes_give_rights() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_refusal_tells_nothing_of_the_partition_of_another_user() {
+    let _time = virtual_time();
+    let closed = Closed::start(1).await;
+    let request = v1::CreateKeyspaceRequest { name: "payroll".into(), ..Default::default() };
+    closed.admin.admin().create_keyspace(request).await.unwrap();
+    let token = closed.add("owner", &[(Right::Admin, "default", "")]).await;
+    let mut admin = v1::admin_client::AdminClient::new(closed.channel(0).await);
+
+    let mut texts = Vec::new();
+    for partition in [2, 9] {
+        let refusals = [
+            admin.explain_partition(with(&token, v1::ExplainPartitionRequest { partition })).await.err(),
+            admin.merge_partition(with(&token, v1::MergePartitionRequest { partition, with: 0 })).await.err(),
+            admin
+                .recover_partition(with(&token, v1::RecoverPartitionRequest { partition, ..Default::default() }))
+                .await
+                .err(),
+        ];
+        texts.push(refusals.map(|status| status.unwrap().message().replace(&format!("p{partition}"), "P")));
+    }
+    assert_eq!(texts[0], texts[1]);
+    assert!(texts[0].iter().all(|text| text.contains("on the keyspace of P")), "{texts:?}");
+    closed.cluster.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn rights_hold_while_the_memory_is_full() {
     let _time = virtual_time();
     let budgets = BudgetSettings { memory_bytes_max: Some(bounds::MEMORY_BYTES_MIN), ..BudgetSettings::default() };

@@ -4,6 +4,7 @@ pub(crate) mod access;
 pub(crate) mod console;
 mod detours;
 mod encryption;
+mod many_items;
 mod peaks;
 mod pipelines;
 mod quotas;

@@ -61,6 +61,7 @@ async fn serves_modest_clients(cluster: &Cluster) {
     let began = Instant::now();
     let mut kv = cluster.kv(0).await;
     kv.put(put("default", "small", "v")).await.unwrap();
+    kv.put(put("default", "medium", &"v".repeat(20_000))).await.unwrap();
     kv.get(get("default", "medium", None)).await.unwrap();
     assert!(began.elapsed() < SECOND / 10);
 }
@@ -119,7 +120,7 @@ async fn keyspace_elsewhere(cluster: &Cluster) -> String {
     panic!("all keyspaces are on the first node");
 }
 
-/// A put of 1 MB, of which only the beginning was sent.
+/// A put of 1 MB, of which the end was not sent.
 struct BegunPut {
     body: SendStream<Bytes>,
     rest: Bytes,
@@ -133,16 +134,20 @@ impl BegunPut {
 
     /// Other methods cannot tell from its beginning that the message is a put.
     async fn on(calls: &mut SendRequest<Bytes>, path: &str) -> Self {
+        Self::with_first(calls, path, MB - 10_000).await
+    }
+
+    async fn with_first(calls: &mut SendRequest<Bytes>, path: &str, bytes: usize) -> Self {
         let (answer, mut body) = calls.send_request(head(path), false).unwrap();
         let mut rest = frame::framed(&put("default", "sent", &"v".repeat(MB)));
-        body.send_data(rest.split_to(1_000), false).unwrap();
+        body.send_data(rest.split_to(bytes), false).unwrap();
         sleep(SECOND / 100).await;
         Self { body, rest, answer }
     }
 
     /// Sends the rest in this many seconds. Returns whether the node has answered.
     async fn finish(mut self, seconds: usize) -> bool {
-        for piece in self.rest.chunks(MB / seconds) {
+        for piece in self.rest.chunks(self.rest.len().div_ceil(seconds)) {
             let _closed = self.body.send_data(self.rest.slice_ref(piece), false);
             sleep(SECOND).await;
         }
@@ -152,7 +157,7 @@ impl BegunPut {
 }
 
 #[tokio::test(start_paused = true)]
-async fn large_requests_wait_for_memory_and_slow_senders_keep_theirs() {
+async fn large_requests_wait_for_memory_and_those_that_have_arrived_keep_theirs() {
     let _time = virtual_time();
     let (cluster, node) = crowded().await;
     let mut puts = Vec::new();
@@ -174,6 +179,26 @@ async fn large_requests_wait_for_memory_and_slow_senders_keep_theirs() {
 
     sleep(11 * SECOND).await;
     assert!(!doctor_tells_of_waiting_clients(&cluster).await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn slow_senders_do_not_hold_up_a_quick_one_and_all_finish() {
+    let _time = virtual_time();
+    let (cluster, node) = crowded().await;
+    let mut slow = Vec::new();
+    for _ in 0..4 {
+        let calls = &mut connect(&cluster.dev.addresses()[0]).await;
+        slow.push(meridian::env::spawn(BegunPut::with_first(calls, "/meridian.v1.Kv/Put", 1_000).await.finish(50)));
+    }
+    sleep(3 * SECOND).await;
+
+    let began = Instant::now();
+    cluster.kv(0).await.put(put("default", "quick", &"v".repeat(MB))).await.unwrap();
+    assert!(began.elapsed() < SECOND, "{:?}", began.elapsed());
+    for put in slow {
+        assert!(put.await.unwrap());
+    }
+    all_bytes_return(&node).await;
 }
 
 #[tokio::test(start_paused = true)]

@@ -28,7 +28,8 @@ export function uptimeMs(): number {
   if (Math.abs(wall - ahead.wall) > STEP_MS_MIN) {
     const boot = bootAhead();
     const step = boot - ahead.boot;
-    sleptMs += Number.isNaN(step) ? Math.max(0, wall - ahead.wall) : step;
+    // On macOS the uptime has whole seconds, so a step can seem to go back.
+    sleptMs += Math.max(0, Number.isNaN(step) ? wall - ahead.wall : step);
     ahead = { wall, boot };
   }
   return performance.now() + sleptMs;

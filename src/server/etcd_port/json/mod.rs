@@ -3,6 +3,8 @@
 //! Messages have the JSON form of protobuf: 64-bit numbers are texts, bytes are in base64, and default values are left out. Each
 //! message of a stream is a line `{"result": …}`.
 
+mod objects;
+
 use super::{
     calls::{Admitted, Messages},
     credentials, dispatch,
@@ -10,20 +12,15 @@ use super::{
     metrics_page, probes,
     rights::Client,
 };
-use crate::{
-    Process,
-    port::{
-        flow::{Flow, RESERVED_BYTES_MIN},
-        response::ResponseBody,
-    },
-};
-use bytes::{Bytes, BytesMut};
-use futures_util::{StreamExt as _, stream};
+use crate::{Process, port::response::ResponseBody};
+use bytes::Bytes;
+use futures_util::StreamExt as _;
 use http::{Request, Response, StatusCode, header};
-use http_body::{Body as _, Frame};
-use http_body_util::{BodyExt as _, Full, StreamBody};
+use http_body::Frame;
+use http_body_util::{Full, StreamBody};
 use meridian_etcd::{self as etcd, Fault, Method};
 use meridian_proto::frame::PREFIX_BYTES;
+use objects::objects;
 use prost::Message as _;
 use prost_reflect::{DescriptorPool, DeserializeOptions, DynamicMessage, MessageDescriptor, MethodDescriptor};
 use serde_json::{Value, json};
@@ -91,7 +88,7 @@ async fn call(
     let described = descriptor(method);
     let (input, output) = (described.input(), described.output());
     let bytes_max = call.process.config.etcd_request_bytes_max;
-    let objects = objects(body, text_bytes_max(&call.process), Arc::clone(&flow));
+    let objects = objects(body, text_bytes_max(&call.process), call.items_max(), Arc::clone(&flow));
     let mut requests: Messages = objects.map(move |object| from_json(&input, &object?, bytes_max)).boxed();
     if !method.has_many_replies() {
         let request = timeout(call.patience, requests.next()).await.map_err(|_late| Fault::TIMED_OUT)?;
@@ -131,75 +128,6 @@ fn from_json(kind: &MessageDescriptor, text: &[u8], bytes_max: usize) -> Result<
     let message =
         message.map_err(|error| Fault::invalid(format_args!("the request is no {}: {error}", kind.name())))?;
     if message.encoded_len() > bytes_max { Err(Fault::TOO_LARGE) } else { Ok(message.encode_to_vec().into()) }
-}
-
-/// The JSON objects of a body, each as soon as it is complete. A client of a watch sends more of them later.
-fn objects(body: Body, bytes_max: usize, flow: Arc<Flow>) -> Messages {
-    let next = move |(mut body, mut text, flow): (Body, Objects, Arc<Flow>)| async move {
-        let mut reserved = None;
-        loop {
-            if let Some(object) = text.take(bytes_max)? {
-                return Ok(Some((object, (body, text, flow))));
-            }
-
-            let bytes = expected_bytes(text.bytes.len(), body.size_hint().exact()).min(bytes_max);
-            if reserved.is_none() {
-                reserved = flow.reserve(bytes)?;
-            }
-            reserved.iter().for_each(|message| flow.expect(message, bytes.saturating_sub(text.bytes.len())));
-            match body.frame().await {
-                Some(Ok(frame)) => text.bytes.extend_from_slice(frame.data_ref().map_or(&[], |data| data)),
-                _ if text.bytes.trim_ascii().is_empty() => return Ok(None),
-                _ => return Err(Fault::invalid("the request ends within its JSON object")),
-            }
-        }
-    };
-    stream::try_unfold((body, Objects::default(), flow), next).boxed()
-}
-
-/// How long an object can get of which some bytes have arrived. `left` is the rest of the body, if the client has told its length.
-fn expected_bytes(arrived: usize, left: Option<u64>) -> usize {
-    match left {
-        Some(left) => arrived.saturating_add(left as usize),
-        None if arrived < RESERVED_BYTES_MIN => arrived,
-        None => usize::MAX,
-    }
-}
-
-/// Finds the ends of JSON objects in a text that arrives in pieces. Looks at each byte once.
-#[derive(Default)]
-struct Objects {
-    bytes: BytesMut,
-    seen: usize,
-    depth: usize,
-    is_in_text: bool,
-    is_escaped: bool,
-}
-
-impl Objects {
-    fn take(&mut self, bytes_max: usize) -> Result<Option<Bytes>, Fault> {
-        while let Some(byte) = self.bytes.get(self.seen) {
-            self.seen += 1;
-            match byte {
-                _ if self.seen > bytes_max => return Err(Fault::TOO_LARGE),
-                _ if self.is_escaped => self.is_escaped = false,
-                b'{' if !self.is_in_text => self.depth += 1,
-                _ if self.depth == 0 && !byte.is_ascii_whitespace() => {
-                    return Err(Fault::invalid("the request is no JSON object in UTF-8"));
-                }
-                b'\\' => self.is_escaped = true,
-                b'"' => self.is_in_text = !self.is_in_text,
-                b'}' if !self.is_in_text => {
-                    self.depth -= 1;
-                    if self.depth == 0 {
-                        return Ok(Some(self.bytes.split_to(std::mem::take(&mut self.seen)).freeze()));
-                    }
-                }
-                _ => {}
-            }
-        }
-        Ok(None)
-    }
 }
 
 /// The last line of a stream that fails. It has the fields of both forms that etcd has used.
@@ -247,22 +175,6 @@ fn response(status: StatusCode, body: Body) -> Response<ResponseBody> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn objects_are_found_however_the_text_is_divided() {
-        let text = br#" {"a":"}\"{\\","b":{}}
-            {}"#;
-        for length in 1..text.len() {
-            let (mut objects, mut found) = (Objects::default(), Vec::new());
-            for piece in text.chunks(length) {
-                objects.bytes.extend_from_slice(piece);
-                found.extend(
-                    std::iter::from_fn(|| objects.take(text.len()).unwrap()).map(|object| object.trim_ascii().to_vec()),
-                );
-            }
-            assert_eq!(found, [br#"{"a":"}\"{\\","b":{}}"#.as_slice(), b"{}"]);
-        }
-    }
 
     #[test]
     fn each_method_has_its_messages() {

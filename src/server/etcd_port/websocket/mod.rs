@@ -1,15 +1,14 @@
 //! A call of the JSON API over a WebSocket: each message is a request, and each reply is a message. The socket closes with the call.
 
+mod fragments;
+
 use super::{credentials, json, rights::Client};
 use crate::{
     Process,
-    port::{
-        counted_body::CountedBody,
-        flow::{Flow, RESERVED_BYTES_MIN},
-        response::ResponseBody,
-    },
+    port::{counted_body::CountedBody, flow::Flow, response::ResponseBody},
 };
 use bytes::{Buf as _, Bytes};
+use fragments::Fragmented;
 use futures_util::{
     SinkExt as _, StreamExt as _,
     stream::{self, SplitSink, SplitStream},
@@ -23,17 +22,17 @@ use hyper::{
 use hyper_util::rt::TokioIo;
 use meridian_etcd::Method;
 use std::{convert::Infallible, future::poll_fn, io, pin::pin, sync::Arc, task::Poll, time::Duration};
-use tokio::{sync::mpsc, time::timeout};
+use tokio::{io::AsyncWriteExt as _, sync::mpsc, time::timeout};
 use tokio_tungstenite::{
     WebSocketStream,
     tungstenite::{
         Error, Message,
         handshake::server::create_response_with_body,
         protocol::{
-            Role, WebSocketConfig,
+            CloseFrame, Role, WebSocketConfig,
             frame::{
                 Frame,
-                coding::{Data, OpCode},
+                coding::{CloseCode, Data, OpCode},
             },
         },
     },
@@ -47,7 +46,7 @@ const BUFFER_BYTES: usize = 4 << 10;
 /// How long the client has to confirm the close.
 const CLOSE_MAX: Duration = Duration::from_secs(1);
 
-type Socket = WebSocketStream<TokioIo<Upgraded>>;
+type Socket = WebSocketStream<Fragmented<TokioIo<Upgraded>>>;
 
 /// The response that opens a WebSocket, if the request asks for one. Web pages get none, as they get no other call.
 pub(super) fn accept(request: &mut Request<Incoming>) -> Option<Response<ResponseBody>> {
@@ -74,8 +73,42 @@ pub(super) async fn serve(process: Arc<Process>, client: Arc<Client>, mut reques
         .max_frame_size(Some(bytes_max))
         .max_message_size(Some(bytes_max));
     let upgraded = hyper::upgrade::on(&mut request).await.map_err(io::Error::other)?;
-    let (sink, source) = Socket::from_raw_socket(TokioIo::new(upgraded), Role::Server, Some(config)).await.split();
+    let stream = Fragmented::new(TokioIo::new(upgraded), bytes_max);
+    let mut socket = Socket::from_raw_socket(stream, Role::Server, Some(config)).await;
 
+    let ended = call(process, client, request, &mut socket, bytes_max).await;
+    let _client_is_gone = timeout(CLOSE_MAX, close(&mut socket, ended.as_ref().err())).await;
+    ended
+}
+
+/// Ends the connection as RFC 6455 asks: with a close frame that says why, and without a reset that could overtake it.
+async fn close(socket: &mut Socket, fault: Option<&Error>) -> io::Result<()> {
+    let why = match fault {
+        Some(Error::Capacity(_)) => Some((CloseCode::Size, "the message is too large")),
+        Some(Error::Utf8(_)) => Some((CloseCode::Invalid, "the text is not UTF-8")),
+        Some(Error::Protocol(_)) => Some((CloseCode::Protocol, "the frame is not valid")),
+        Some(_) => Some((CloseCode::Error, "the call has failed")),
+        None => None,
+    };
+    if let Some((code, reason)) = why {
+        let _is_closed_already = Socket::close(socket, Some(CloseFrame { code, reason: reason.into() })).await;
+    }
+
+    // The library answers the client's close frame, but does not flush that.
+    let stream = socket.get_mut().inner();
+    stream.shutdown().await?;
+    tokio::io::copy(stream, &mut tokio::io::sink()).await.map(drop)
+}
+
+/// Passes messages in both directions until one side closes the socket.
+async fn call(
+    process: Arc<Process>,
+    client: Arc<Client>,
+    mut request: Request<()>,
+    socket: &mut Socket,
+    bytes_max: usize,
+) -> Result<(), Error> {
+    let (sink, source) = socket.split();
     let (requests, mut received) = mpsc::channel(1);
     let has_many = json::method_at(request.uri().path()).is_some_and(Method::has_many_requests);
     let texts = stream::poll_fn(move |context| received.poll_recv(context)).take(if has_many { usize::MAX } else { 1 });
@@ -98,7 +131,7 @@ pub(super) async fn serve(process: Arc<Process>, client: Arc<Client>, mut reques
 
 /// Passes the requests on until the client closes the socket. The library answers pings meanwhile.
 async fn receive(
-    mut source: SplitStream<Socket>,
+    mut source: SplitStream<&mut Socket>,
     requests: mpsc::Sender<Bytes>,
     flow: &Flow,
     bytes_max: usize,
@@ -111,12 +144,8 @@ async fn receive(
         let next = poll_fn(|context| {
             let polled = source.poll_next_unpin(context);
             let arrived = flow.read_bytes() - begun_at;
-            if polled.is_pending() && arrived >= RESERVED_BYTES_MIN && arrived != std::mem::replace(&mut noted, arrived)
-            {
-                if arriving.is_none() {
-                    arriving = flow.reserve(bytes_max).map_err(io::Error::other)?;
-                }
-                arriving.iter().for_each(|message| flow.expect(message, bytes_max.saturating_sub(arrived)));
+            if polled.is_pending() && arrived != std::mem::replace(&mut noted, arrived) {
+                flow.follow_unknown(&mut arriving, arrived, bytes_max).map_err(io::Error::other)?;
             }
             Poll::map(polled, Option::transpose)
         });
@@ -134,7 +163,7 @@ async fn receive(
 }
 
 /// Sends each line of a body as a message. A line ends only where a frame of the body does.
-async fn send(mut sink: SplitSink<Socket, Message>, mut body: CountedBody) -> Result<(), Error> {
+async fn send(mut sink: SplitSink<&mut Socket, Message>, mut body: CountedBody) -> Result<(), Error> {
     let mut kind = Data::Text;
     while let Some(frame) = body.frame().await {
         let Ok(mut text) = frame.map_err(io::Error::other)?.into_data() else { continue };

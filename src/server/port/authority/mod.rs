@@ -4,8 +4,10 @@
 //! Otherwise the headers of each call are decoded, and encoded again without the authority, which no service reads. All other frames
 //! pass unchanged.
 
-use super::header_block::{BLOCK_BYTES_MAX, END_HEADERS, HEAD_BYTES, HEADERS, HeaderBlock};
+mod header_block;
+
 use bytes::{Buf as _, Bytes, BytesMut};
+use header_block::{BLOCK_BYTES_MAX, END_HEADERS, HEAD_BYTES, HEADERS, HeaderBlock};
 use httlib_hpack::Decoder;
 use http::uri::Authority;
 use std::{

@@ -9,6 +9,7 @@
 //! * a message of progress comes after all events up to its revision, and before all later ones. Kubernetes serves reads from
 //!   its cache by that promise.
 
+use crate::etcd::watch_memory::CountedWatch;
 use bytes::Bytes;
 use meridian_base::{
     invariant,
@@ -45,6 +46,7 @@ struct Watch {
     wants_progress: bool,
     /// Whether it got no event since the last round of progress messages.
     is_quiet: bool,
+    _memory: CountedWatch,
 }
 
 /// The watches of one stream, and the messages that wait to be sent.
@@ -72,11 +74,13 @@ pub(super) fn keys_of(request: &pb::WatchCreateRequest) -> Span {
 }
 
 impl Watches {
-    /// Adds a watch, or refuses it. `revision` is that of the replica, and `register` makes the watcher for its keys and id.
+    /// Adds a watch, or refuses it. `revision` is that of the replica, `count` takes its memory, and `register` makes the
+    /// watcher for its keys and id.
     pub(super) fn create(
         &mut self,
         request: &pb::WatchCreateRequest,
         revision: i64,
+        count: impl FnOnce(&Span) -> Result<CountedWatch, String>,
         register: impl FnOnce(Span, i64) -> Watcher,
     ) {
         let span = keys_of(request);
@@ -91,9 +95,13 @@ impl Watches {
             }
             _ => None,
         };
-        if let Some(reason) = refusal {
-            return self.refuse(reason, revision);
-        }
+        let memory = match refusal.map_or_else(|| count(&span), Err) {
+            Ok(memory) => memory,
+            Err(reason) => return self.refuse(reason, revision),
+        };
+
+        // Copies, because slices would keep the whole request in memory.
+        let span = Span::new(Bytes::copy_from_slice(&span.start), span.end.as_deref().map(Bytes::copy_from_slice));
         let mut id = request.watch_id;
         if id == 0 {
             id = (self.next_id..).find(|id| !self.watches.contains_key(id)).unwrap_or_default();
@@ -110,6 +118,7 @@ impl Watches {
             in_fragments: request.fragment,
             wants_progress: request.progress_notify,
             is_quiet: true,
+            _memory: memory,
         };
         self.watches.insert(id, watch);
         self.due.insert(id);
