@@ -11,6 +11,8 @@ use tokio::time::Instant;
 
 /// Longest wait of one request for a lock. The place of a dead client is free soon after its last request.
 const LOCK_WAIT_MAX: Duration = Duration::from_secs(2);
+/// Longest wait for a turn at a hot row.
+const TURN_WAIT_MAX: Duration = Duration::from_secs(10);
 /// A request waits for a lock for this part of its time at most. After a quarter, a router would ask another replica.
 const LOCK_WAIT_PART: u32 = 5;
 
@@ -31,7 +33,12 @@ impl Call<'_> {
             reservations.release(key, options.reserve_for);
         } else if self.partition.group().is_leader() {
             metrics::counter!(telemetry::LOCK_WAITS_TOTAL, "kind" => "reservation").increment(1);
-            reservations.reserve(key, options.reserve_for, lock_deadline(self.deadline, true)).await;
+
+            // A transaction that gives up makes the owner of the turn lose. So it waits for as long as its router allows.
+            let now = Instant::now();
+            let longest = TURN_WAIT_MAX.min(self.deadline.saturating_duration_since(now) / LOCK_WAIT_PART);
+            let until = lock_deadline(self.deadline, true).max(now + longest);
+            reservations.reserve(key, options.reserve_for, until).await;
         }
     }
 
