@@ -40,7 +40,7 @@ fn rows_keep_their_end_in_a_dump_and_those_that_have_ended_do_not_come_back() {
     assert!(after.abs_diff(before) < 60_000, "{before} and {after}");
 
     let listed = cluster.ok("kv scan --keyspace restored");
-    assert!(listed.starts_with("KEY") && listed.contains("ENDS") && listed.contains(" min"), "{listed}");
+    assert!(listed.starts_with("KEY") && listed.contains("EXPIRES") && listed.contains(" min"), "{listed}");
     assert!(cluster.ok("kv scan --keyspace restored -o json").contains("\"expires\":\"20"));
 }
 

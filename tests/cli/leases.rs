@@ -10,7 +10,7 @@ fn rows_end_after_their_time_to_live_and_with_their_command() {
     cluster.ok("kv put k v --ttl 1s");
     wait_until("the row ends", || cluster.code("kv get k").0 == 3);
     cluster.ok("kv put later v --ttl 1h");
-    assert!(cluster.ok("kv get later").contains("ends     in "));
+    assert!(cluster.ok("kv get later").contains("expires  in "));
     assert!(cluster.json("kv get later")["expires_unix_ms"].as_u64().is_some());
 
     // The command reads its own row, and its exit code is that of `lease run`.

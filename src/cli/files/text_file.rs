@@ -118,6 +118,9 @@ impl Lines {
             line.pop();
         } else if read == room {
             return Err(io::Error::other(format!("longer than {LINE_BYTES_MAX} bytes")));
+        } else if self.end == LineEnd::Cr {
+            // This is the end of the file, where LFs end the last line.
+            while line.pop_if(|last| *last == b'\n').is_some() {}
         }
         Ok(read > 0)
     }
@@ -137,9 +140,13 @@ pub(crate) fn unquoted_ends(text: &[u8]) -> impl Iterator<Item = usize> {
 }
 
 fn line_end(head: &[u8], has_lines: impl Fn(&[u8]) -> bool) -> LineEnd {
-    let is_unquoted = |end: u8| unquoted_ends(head).any(|at| head[at] == end);
-    let has_returns = head.contains(&b'\r') && (!head.contains(&b'\n') || !is_unquoted(b'\n') && is_unquoted(b'\r'));
-    if has_returns && has_lines(head) {
+    // Editors add a last LF to a file with any line ends.
+    let inner = &head[..head.iter().rposition(|byte| !b"\r\n".contains(byte)).map_or(0, |last| last + 1)];
+    let lines = if inner.contains(&b'\r') { inner } else { head };
+
+    let is_unquoted = |end: u8| unquoted_ends(lines).any(|at| lines[at] == end);
+    let has_returns = lines.contains(&b'\r') && (!lines.contains(&b'\n') || !is_unquoted(b'\n') && is_unquoted(b'\r'));
+    if has_returns && has_lines(lines) {
         return LineEnd::Cr;
     }
     let mut ends = memchr::memchr_iter(b'\n', head).peekable();
@@ -314,6 +321,9 @@ mod tests {
     fn line_ends_are_detected() {
         let of = |text: &str| lines(text.as_bytes()).unwrap();
         assert_eq!(of("a\t1\r\nb\t2\r\n"), (LineEnd::CrLf, vec!["a\t1\r".to_owned(), "b\t2\r".to_owned()]));
+        assert_eq!(of("a\t1\rb\t2\n"), (LineEnd::Cr, vec!["a\t1".to_owned(), "b\t2".to_owned()]));
+        assert_eq!(of("a\t1\rb\t2\r\n").1, ["a\t1", "b\t2", ""]);
+        assert_eq!(of("a\t1\r\n").0, LineEnd::CrLf);
         assert_eq!(of("a\t1\r\nb\t2\n").0, LineEnd::Lf);
         assert_eq!(of("a\t1\rb\t2\r"), (LineEnd::Cr, vec!["a\t1".to_owned(), "b\t2".to_owned()]));
         assert_eq!(

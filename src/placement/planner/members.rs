@@ -256,13 +256,7 @@ fn repair(state: &State, liveness: &Liveness, under_way: &mut UnderWay, steps_ma
             let mut nodes = placer.extend_in(partition.keyspace, partition.id, &kept, replicas as u32, zones);
             fill_up(state, partition, &mut nodes, liveness);
             nodes.truncate(wanted);
-            (
-                nodes,
-                format!(
-                    "it had {had} of {} on nodes that stay, and there are nodes for {replicas}",
-                    counted(wanted, "replica")
-                ),
-            )
+            (nodes, why_repaired(partition, &kept, wanted, liveness))
         };
         if !differs_from_target(partition, &nodes) {
             continue;
@@ -355,6 +349,17 @@ impl UnderWay {
         self.changes += 1;
         true
     }
+}
+
+/// Why a partition gets new members, for `meridian partition why`.
+fn why_repaired(partition: &Partition, kept: &[NodeId], wanted: usize, liveness: &Liveness) -> String {
+    let lost = nodes_of(&partition.target).into_iter().filter(|node| !kept.contains(node));
+    let cause = |node| format!("{node} is {}", if liveness.is_down(node) { "down" } else { "leaving the cluster" });
+    let causes: Vec<String> = lost.map(cause).collect();
+    if causes.is_empty() {
+        return format!("it had {} of {}", kept.len(), counted(wanted, "replica"));
+    }
+    causes.join(", and ")
 }
 
 /// The number of replicas that the keyspace of a partition asks for.

@@ -5,7 +5,10 @@ use super::{
 };
 use crate::{Frame, LaneId, SendError, link::Link};
 use bytes::Bytes;
-use meridian_base::{error::Error, key::NodeId};
+use meridian_base::{
+    error::{Error, Reason},
+    key::NodeId,
+};
 use meridian_env as env;
 use parking_lot::Mutex;
 use std::{collections::VecDeque, sync::Arc, time::Duration};
@@ -212,7 +215,12 @@ impl Lane {
         }
         if let Some(error) = error.as_ref().filter(|error| state.reported.as_ref() != Some(error)) {
             let address = state.address.as_deref().unwrap_or_default();
-            tracing::warn!(to = %self.to, address, lane = self.id as u32, %error, "no connection to a node");
+            if error.reason == Reason::NotInitialized {
+                // The map has a new node before that node has the map. Its error advises clients to form a cluster.
+                tracing::info!(to = %self.to, address, lane = self.id as u32, "a node has not finished joining yet");
+            } else {
+                tracing::warn!(to = %self.to, address, lane = self.id as u32, %error, "no connection to a node");
+            }
             state.reported = Some(error.clone());
         }
         state.last_error = error;

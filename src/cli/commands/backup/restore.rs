@@ -189,7 +189,7 @@ pub(super) async fn restore(args: &Restore, options: &Options, output: &mut Outp
                     .collect()
             };
             output.table(
-                &["KEYSPACE", "WRITTEN", "EXISTED", "ENDED", "OF LEASES"],
+                &["KEYSPACE", "WRITTEN", "EXISTED", "EXPIRED", "OF LEASES"],
                 restored.into_iter().map(line).collect(),
             )?;
             if !users.is_empty() {

@@ -136,7 +136,7 @@ async fn status(remote: &Remote, output: &mut Output) -> Result<(), Failure> {
                 ("newest backup", if status.backup.is_empty() { "not known" } else { &status.backup }.to_owned()),
                 ("last whole check", checks(&status)),
                 ("feature level", upgrade::level_of(&status)),
-                ("connections", if status.requires_tls { "only with TLS" } else { "also without TLS" }.to_owned()),
+                ("TLS", tls_of(&status).to_owned()),
                 ("map version", format!("{} (as {} sees it)", status.map_version, names.label(status.node))),
             ])?;
             print_lines("problem", &status.problems, &names, output)?;
@@ -152,6 +152,14 @@ async fn status(remote: &Remote, output: &mut Output) -> Result<(), Failure> {
 fn transfers(findings: &[v1::Finding]) -> Vec<String> {
     let is_transfer = |one: &&v1::Finding| one.kind == Kind::Loading.name() && one.level == Level::Change.name();
     findings.iter().filter(is_transfer).map(|one| one.text.clone()).collect()
+}
+
+const fn tls_of(status: &v1::ClusterStatusReply) -> &'static str {
+    match (status.requires_tls, status.has_certificate) {
+        (true, _) => "required",
+        (false, true) => "optional",
+        (false, false) => "off",
+    }
 }
 
 /// The age of the last whole check of the data, and the number of repairs.

@@ -348,10 +348,10 @@ async fn get(
                 ("key", keys.shown(&key)),
                 ("value", full_text(&row.value)),
                 ("version", version),
-                ("ends", ends),
+                ("expires", ends),
                 ("read", read),
             ];
-            for (name, text) in lines.into_iter().filter(|(name, text)| *name != "ends" || !text.is_empty()) {
+            for (name, text) in lines.into_iter().filter(|(name, text)| *name != "expires" || !text.is_empty()) {
                 output.line(format!("{name:<9}{}", visible(&text)).trim_end())?;
             }
         }

@@ -384,7 +384,7 @@ fn print_rows(
 
 const WITHOUT_VALUES: &[&str] = &["KEY", "VERSION"];
 const WITH_VALUES: &[&str] = &["KEY", "VALUE", "VERSION"];
-const WITH_ENDS: &[&str] = &["KEY", "VALUE", "VERSION", "ENDS"];
+const WITH_ENDS: &[&str] = &["KEY", "VALUE", "VERSION", "EXPIRES"];
 
 /// The columns for a page of rows. Most keyspaces have no rows that end, so that column appears with the first such row,
 /// and then stays.

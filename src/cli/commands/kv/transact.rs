@@ -127,5 +127,5 @@ pub(crate) async fn transact(
     if reply.applied {
         return Ok(());
     }
-    Err(Failure::ConditionNotMet(format!("nothing written, because of the rows {}", unexpected.join(", "))))
+    Err(Failure::ConditionNotMet(format!("the condition on {} failed; nothing was written", unexpected.join(", "))))
 }

@@ -36,6 +36,11 @@ impl std::fmt::Debug for RowReader {
     }
 }
 
+/// Whether a line of CSV is really several lines. They would all be taken for the header.
+fn has_inner_return(line: &[u8]) -> bool {
+    crate::files::text_file::unquoted_ends(line.trim_ascii_end()).any(|at| line[at] == b'\r')
+}
+
 impl RowReader {
     /// Reads the beginning of a file, and chooses its form.
     ///
@@ -67,6 +72,11 @@ impl RowReader {
         }
         let source = match options.format.unwrap_or_else(|| format_of(head, &first, options)) {
             RecordFormat::Tsv => Source::Lines(lines, start.tsv(&beginning, &first, keys, options).map_err(of_file)?),
+            RecordFormat::Csv if first.first().is_some_and(|line| has_inner_return(line)) => {
+                return Err(of_file(
+                    "some lines end in CR and others in LF; save the file with one kind of line end".into(),
+                ));
+            }
             RecordFormat::Csv => Source::Lines(lines, start.csv(&first, keys, options).map_err(of_file)?),
             _ => start.json(lines, head, &first, options),
         };

@@ -111,6 +111,15 @@ fn line_ends_within_quotes_are_kept() {
 }
 
 #[test]
+fn a_last_lf_does_not_hide_lines_that_end_in_cr() {
+    for last in ["\n", "\r\n", "\r\n\n"] {
+        loads(format!("key,value\rk,1\rl,2{last}"), "k=1|l=2", "");
+        loads(format!("k\t1\rl\t2{last}"), "k=1|l=2", "");
+    }
+    assert!(read("key,value\rk,1\rl,2\nm,3\n").error.contains("some lines end in CR"));
+}
+
+#[test]
 fn each_guess_about_a_table_has_a_note() {
     loads("db,host=a;port=1\nmail,host=c;port=3\n", "db,host=a=port=1|mail,host=c=port=3", "add --separator ','");
     loads("key,value\nsize,3\nkey,value\n", "size=3", "3: this row equals the header");
