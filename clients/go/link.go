@@ -64,6 +64,7 @@ type link struct {
 	// The attempts with ids above sentID are not sent yet.
 	lastID, sentID uint64
 	pending        map[uint64]*attempt
+	queued         int // how many of these wait in the queue of a row
 	// Whether the last request was answered in a message of its own, and no other one waits. gRPC has then written all
 	// messages, so it takes the next one without blocking.
 	isIdle bool

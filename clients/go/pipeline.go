@@ -42,10 +42,12 @@ type attempt struct {
 	// The encoded Request, without id and deadline.
 	body         []byte
 	isRoutedRead bool
-	trace        *Trace
-	ctx          context.Context
-	deadline     time.Time
-	id           uint64
+	// Whether it waits in the queue of a row. Such a request is no sign of a busy node.
+	isQueued bool
+	trace    *Trace
+	ctx      context.Context
+	deadline time.Time
+	id       uint64
 	// As the monitor counts it.
 	age time.Duration
 	// The encoded Reply, and the message in which it lies. The caller frees that.
@@ -121,6 +123,9 @@ func (l *link) enqueue(a *attempt) *Error {
 	l.lastID++
 	a.id = l.lastID
 	l.pending[a.id] = a
+	if a.isQueued {
+		l.queued++
+	}
 	l.expectBytes()
 	isDue := l.isDue()
 	// A lone caller saves the way through the sender.
@@ -141,7 +146,7 @@ func (l *link) enqueue(a *attempt) *Error {
 // isDue reports whether the unsent requests should wait for no others. The caller holds the mutex.
 func (l *link) isDue() bool {
 	unsent := int(l.lastID - l.sentID)
-	sent := len(l.pending) - unsent
+	sent := len(l.pending) - unsent - l.queued
 	return unsent == 0 || sent < busyRequests || unsent >= sent
 }
 
@@ -161,12 +166,20 @@ func (l *link) hold(timer *time.Timer) {
 	timer.Stop()
 }
 
+// remove ends the wait of a pending attempt. The caller holds the mutex.
+func (l *link) remove(a *attempt) {
+	delete(l.pending, a.id)
+	if a.isQueued {
+		l.queued--
+	}
+}
+
 // abandon fails an attempt unless it has ended. The caller holds the mutex.
 func (l *link) abandon(a *attempt, err *Error) {
 	if l.pending[a.id] == nil {
 		return
 	}
-	delete(l.pending, a.id)
+	l.remove(a)
 	a.err = err.with(Unknown)
 	// A node of another cluster refuses the pipeline before it reads a request.
 	if a.id > l.sentID || err.Kind == ErrClusterMismatch {
@@ -323,7 +336,7 @@ func (l *link) match(message []byte, answered []*attempt) ([]*attempt, error) {
 			continue
 		}
 		if a := l.pending[reply.integer]; a != nil {
-			delete(l.pending, a.id)
+			l.remove(a)
 			a.answer = replies.bytes()
 			answered = append(answered, a)
 		}

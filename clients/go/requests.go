@@ -34,8 +34,11 @@ func (c call) send(request *pb.Request, decode decoder) *Error {
 	a.trace = c.observed.trace()
 	a.ctx = c.ctx
 	a.deadline = c.deadline
+	options := request.GetGet().GetOptions()
+	a.isQueued = options.GetReserveFor() != 0 || options.GetLockWaiter() != 0
 	return c.retry(func(l *link) *Error {
-		a.isRoutedRead = request.Route != nil && !c.isWrite
+		// The leader limits the wait for a turn by the deadline that it gets.
+		a.isRoutedRead = request.Route != nil && !c.isWrite && !a.isQueued
 		err := l.exchange(a)
 		if err == nil {
 			err = decode(a.answer)
