@@ -2,13 +2,17 @@ module meridian/benches/etcd
 
 go 1.26.8
 
-require go.etcd.io/etcd/client/v3 v3.7.5
+require (
+	github.com/meridian-kv/meridian/clients/go v0.0.0
+	go.etcd.io/etcd/client/v3 v3.7.5
+)
 
 require (
 	github.com/coreos/go-semver v0.3.1 // indirect
 	github.com/coreos/go-systemd/v22 v22.7.0 // indirect
 	github.com/golang/protobuf v1.5.4 // indirect
 	github.com/grpc-ecosystem/grpc-gateway/v2 v2.29.0 // indirect
+	github.com/planetscale/vtprotobuf v0.6.1-0.20240319094008-0393e58bdf10 // indirect
 	go.etcd.io/etcd/api/v3 v3.7.5 // indirect
 	go.etcd.io/etcd/client/pkg/v3 v3.7.5 // indirect
 	go.uber.org/multierr v1.11.0 // indirect
@@ -21,3 +25,5 @@ require (
 	google.golang.org/grpc v1.85.0 // indirect
 	google.golang.org/protobuf v1.36.12 // indirect
 )
+
+replace github.com/meridian-kv/meridian/clients/go => ../../clients/go

@@ -4,6 +4,7 @@
 //
 // It prints JSON, for benches/run.py. Four more modes measure many stores in one cluster: see churn.go, footprint.go, neighbours.go and storms.go.
 // The modes `import` and `snapshot` time the way from etcd and the way back: see import.go and snapshot.go.
+// The mode `contention` lets many transactions write one row: see contention.go.
 package main
 
 import (
@@ -27,7 +28,7 @@ const keys = 100_000
 
 var (
 	program = flag.String("meridian", "../../target/release/meridian", "the program of Meridian")
-	mode    = flag.String("mode", "speed", "speed, churn, footprint, neighbours, storms, import or snapshot")
+	mode    = flag.String("mode", "speed", "speed, churn, footprint, neighbours, storms, import, snapshot or contention")
 	stores  = flag.Int("stores", 0, "number of stores (default 200 for churn, 20 for footprint)")
 	pace    = flag.Int("pace", 0, "puts per second of a tenant (default 2 for churn, 10 for footprint, 200 for neighbours)")
 	only    = flag.String("only", "", "measure only the neighbours or storms whose description has this text, such as floods")
@@ -152,7 +153,7 @@ func main() {
 	flag.Parse()
 	measure := map[string]func(dir string){
 		"speed": speed, "churn": churn, "footprint": footprint, "neighbours": neighbours, "storms": storms,
-		"import": importing, "snapshot": snapshots,
+		"import": importing, "snapshot": snapshots, "contention": contention,
 	}[*mode]
 	if measure == nil {
 		log.Fatalf("there is no mode %q; -help lists the modes", *mode)

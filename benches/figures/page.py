@@ -41,7 +41,7 @@ def table(head: Row, rows: list[Row]) -> str:
 
 
 def rates_of(found: Json, *workloads: str) -> Row:
-    return [rate(found[workload]["per_second"]) for workload in workloads]
+    return [rate(found[workload]["per_second"]) if workload in found else "–" for workload in workloads]
 
 
 def setting(known: Json) -> str:
@@ -61,11 +61,12 @@ def facts(results: Json) -> str:
 def headline(results: Json) -> str:
     step = results["throughput"]
     ways = ("meridian", "meridian-unary", "etcd", "valkey-pipelined")
-    rows = [[NAMES[way], *rates_of(step["rates"][way], "put", "get")] for way in ways]
-    rows.insert(1, [f"{NAMES['meridian']}, 10 partitions", *rates_of(step["partitions"]["10"], "put", "get")])
+    workloads = ("put", "get", "transfer")
+    rows = [[NAMES[way], *rates_of(step["rates"][way], *workloads)] for way in ways]
+    rows.insert(1, [f"{NAMES['meridian']}, 10 partitions", *rates_of(step["partitions"]["10"], *workloads)])
     for way in ("meridian", "etcd", "valkey"):
-        rows.append([f"{NAMES[way]}, separate clients", *rates_of(step["separate"][way], *SEPARATE[:2])])
-    return f"{table(['store and client', 'puts/s', 'gets/s'], rows)}\n\n{setting(step['facts'])}"
+        rows.append([f"{NAMES[way]}, separate clients", *rates_of(step["separate"][way], *SEPARATE[:2]), "–"])
+    return f"{table(['store and client', 'puts/s', 'gets/s', 'transactions/s'], rows)}\n\n{setting(step['facts'])}"
 
 
 def separate_clients(results: Json) -> str:
