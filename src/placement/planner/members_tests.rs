@@ -179,7 +179,7 @@ fn all_missing_members_are_added_in_one_step() {
         Step::SetTarget { .. } | Step::SetInitializer { .. } => None,
     });
     assert_eq!(grown, Some(3));
-    assert!(decisions.iter().any(|decision| decision.why.contains("had 1 of 3 replicas on nodes that stay")));
+    assert!(decisions.iter().any(|decision| decision.why == "it had 1 of 3 replicas"));
 }
 
 #[test]
