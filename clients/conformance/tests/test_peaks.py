@@ -21,7 +21,10 @@ ROWS = [[f"row/{n:02}", MB] for n in range(18)]
 #: The part of a large request that a stalling proxy passes on.
 KEPT_BYTES = 4_000
 DATA, HEADERS, SETTINGS = 0, 1, 4
-END_STREAM, END_HEADERS = 1, 4
+END_STREAM, END_HEADERS, ACK = 1, 4, 1
+FRAME_BYTES = 16_384
+#: A put of 1 MB without its end. A sender keeps only twice the memory that it has filled.
+MOST_OF_A_PUT = struct.pack(">BI", 0, MB) + bytes(MB * 6 // 10)
 
 
 def frame(kind, flags, stream, payload):
@@ -35,10 +38,12 @@ def stopped_client(node, method, bodies, flags):
     head = "".join(f"\0{len(name):c}{name}{len(value):c}{value}" for name, value in fields.items()).encode()
 
     connection = socket.create_connection(node.listens[0].split(":"))
-    connection.sendall(PREFACE + frame(SETTINGS, 0, 0, b""))
+    # The node's larger windows count once its settings are acknowledged.
+    connection.sendall(PREFACE + frame(SETTINGS, 0, 0, b"") + frame(SETTINGS, ACK, 0, b""))
     for number, body in enumerate(bodies):
         stream = 2 * number + 1
-        connection.sendall(frame(HEADERS, END_HEADERS, stream, head) + frame(DATA, flags, stream, body))
+        pieces = [frame(DATA, flags, stream, body[at : at + FRAME_BYTES]) for at in range(0, len(body), FRAME_BYTES)]
+        connection.sendall(frame(HEADERS, END_HEADERS, stream, head) + b"".join(pieces))
     return connection
 
 
@@ -76,13 +81,17 @@ def small(tmp_path_factory, running):
         yield node
 
 
-def test_large_puts_wait_for_the_memory_of_a_sender_that_has_stopped(small, running):
+def test_large_puts_wait_for_the_memory_of_senders_that_have_stopped(small, running):
     def test(program):
         key = f"put/{program.language}"
         assert program("put", key=key, value="x", repeat=MB, ifAbsent=True)["applied"]
 
     eventually(lambda: small.metric('meridian_admission_limit{budget="request_bytes"}') < 50 * MB, "memory is scarce")
-    with stopped_client(small, "Put", [struct.pack(">BI", 0, MB)] * 50, 0):
+    # These fill the third of the budget for which clients above their shares compete.
+    count = int(small.metric('meridian_admission_limit{budget="request_bytes"}')) // 3 // MB + 1
+    with ExitStack() as others:
+        for _ in range(count):
+            others.enter_context(stopped_client(small, "Put", [MOST_OF_A_PUT], 0))
         eventually(lambda: small.metric('meridian_admission_used{budget="request_bytes"}') > 2 * MB, "it holds memory")
         each(running, test)
         logs(small, "has stopped in the middle of a request")
@@ -104,7 +113,7 @@ def test_a_put_whose_connection_the_node_has_closed_is_applied_once(small, runni
 
     with ExitStack() as others:
         for _ in range(40):
-            others.enter_context(stopped_client(small, "Put", [struct.pack(">BI", 0, MB)], 0))
+            others.enter_context(stopped_client(small, "Put", [MOST_OF_A_PUT], 0))
         eventually(lambda: closed() > before, "the node closes connections")
     assert all(put["applied"] for put in results(puts))
 

@@ -319,7 +319,7 @@ def increment_with_ttl_in_transaction(p):
 
     seen(p, add("k/new"), add_for("k/new", 1), add_for("k/new", 9), add("k/new"), add_for("k/later", 2), add("k/b"))
     expires = p("expires", key="k/new")
-    assert p("get", key="k/new") == "4" and 0 < int(expires) < int(p("expires", key="k/later"))
+    assert p("get", key="k/new")["value"] == "4" and 0 < int(expires) < int(p("expires", key="k/later"))
     assert p("expires", key="k/b") == "0"
 
     seen(p, add_for("k/new", 9))
