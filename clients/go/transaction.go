@@ -22,6 +22,10 @@ const (
 	reservedMax = 8
 	// Another run needs as much time as the last one took, but at most this.
 	runMarginMax = 125 * time.Millisecond
+	// A transaction stops asking for its turn when only this part of its time is left. The rest is for its run and its commit.
+	runPart = 4
+	// Shortest time between two gets for one turn. A full queue answers at once.
+	turnAskInterval = 100 * time.Millisecond
 )
 
 // transaction is what the runs of one Transact share.
@@ -40,6 +44,8 @@ type transaction struct {
 	changed string
 	// The owner of all its reservations, or 0. The leaders give a longer turn to an owner that comes back.
 	owner uint64
+	// It asks for no turn again after this time.
+	waitUntil time.Time
 }
 
 // Txn is one run of a transaction. Its writes stay in this process until the end, and its reads see them. All its reads
@@ -122,6 +128,7 @@ func mixedIncrement() *Error {
 // for its third run, so writers cannot starve it.
 func (c *Client) Transact(ctx context.Context, body func(*Txn) error) error {
 	shared := &transaction{call: c.begin(ctx, "transaction", ""), keyspaces: map[string]bool{}}
+	shared.waitUntil = shared.deadline.Add(-time.Until(shared.deadline) / runPart)
 	err := shared.runAll(body)
 	if failure, isOurs := errors.AsType[*Error](err); isOurs {
 		_ = shared.end(failure)
@@ -161,32 +168,54 @@ func (t *Txn) run(hot []place, body func(*Txn) error) error {
 	if t.shared.lostVerifies >= lossesBeforePin && !t.shared.hasWritten {
 		t.pin()
 	}
-	if t.reserve(hot); t.isConflict {
-		return nil
+	if err := t.reserve(hot); err != nil || t.isConflict {
+		return err.orNil()
 	}
 	return body(t)
 }
 
 // reserve reads the rows that the last run wanted to change, each when it is the turn of this run. The leaders keep
 // the queues. A turn ends with the write, or when its time is over.
-func (t *Txn) reserve(hot []place) {
+//
+// It fails if a turn does not come in time. A commit out of turn would make the owner of the row lose, and the deadline
+// could leave its own outcome unknown.
+func (t *Txn) reserve(hot []place) *Error {
 	if t.shared.owner == 0 {
 		t.shared.owner = rand.Uint64() | 1
 	}
 	for _, at := range hot[:min(len(hot), reservedMax)] {
-		k := t.shared.client.Keyspace(at.keyspace)
-		g := k.newGetter()
-		g.options.ReserveFor = t.shared.owner
-		reply, err := k.get(t.shared.call, at.key, g)
+		reply, err := t.shared.waitForTurn(at)
 		if err != nil {
 			// The function gets the error when it reads the row itself.
 			break
 		}
-		// A queue that was too long is no reason to give way.
-		reply.Read.IsReserved = false
+		if reply.Read.GetIsReserved() {
+			busy := &Error{Kind: ErrTransactionConflict, Message: "too many transactions wait for " + at.String()}
+			return t.shared.final(busy, "").with(NotApplied)
+		}
 		t.addRow(at, reply)
 	}
 	t.settle()
+	return nil
+}
+
+// waitForTurn reads a row until its answer is no longer reserved for another owner, or the time to wait is over.
+func (s *transaction) waitForTurn(at place) (*pb.GetReply, *Error) {
+	k := s.client.Keyspace(at.keyspace)
+	for {
+		asked := time.Now()
+		g := k.newGetter()
+		g.options.ReserveFor = s.owner
+		reply, err := k.get(s.call, at.key, g)
+		if err != nil || !reply.Read.GetIsReserved() {
+			return reply, err
+		}
+
+		pause := max(0, turnAskInterval-time.Since(asked))
+		if time.Until(s.waitUntil) <= pause || !s.pause(pause) {
+			return reply, nil
+		}
+	}
 }
 
 // fail ends the run, whatever the function does with the error.

@@ -116,7 +116,10 @@ pub use maps::with_whole;
 pub use partition::lock_queues::{LockQueues, Place as LockPlace, Waited};
 pub use partition::read_rule::OldBounds;
 pub use partition::traffic::ReplicaFigures;
-pub use partition::{CommittedWrite, Gauges, Partition, reservations::Reservations};
+pub use partition::{
+    CommittedWrite, Gauges, Partition,
+    reservations::{Reservations, ReservingRead},
+};
 pub use parts::{Disk, Node, Parts, Scale};
 pub use peers::liveness::{CONTACT_LOST_AFTER, Liveness};
 pub use peers::messages::Label;

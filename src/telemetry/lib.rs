@@ -81,7 +81,7 @@ catalogue! {
     /// How far back the shortest history of this node's replicas reaches. 0 if none keeps one.
     HISTORY_REACH_SECONDS: gauge = "meridian_history_reach_seconds";
     /// Attempts at transactions over several partitions that this node has coordinated. Label `outcome`: `committed`;
-    /// `declined` if a check or a condition did not hold; `aborted` if it met a lock or a fault.
+    /// `declined` if a check or a condition did not hold; `aborted` if it met a lock or a fault after it had logged a step.
     TRANSACTIONS_TOTAL: counter = "meridian_transactions_total";
     /// Transactions that this node has ended for a lost coordinator.
     TRANSACTIONS_TAKEN_OVER_TOTAL: counter = "meridian_transactions_taken_over_total";

@@ -70,6 +70,45 @@ def test_all_languages_append_to_the_same_rows(programs):
     assert first == second and sorted(first.split()) == sorted(elements)
 
 
+@contextmanager
+def long_queue(cluster, keyspace, key):
+    """Keeps owners waiting for a row, for the time of a block. None writes it, so the queue takes three seconds."""
+    length = 60
+    numbers = itertools.count(1)
+    owners = []
+    is_over = threading.Event()
+
+    def reserve(stub):
+        while not is_over.is_set():
+            owners.append(owner := next(numbers))
+            request = kv.GetRequest(keyspace=keyspace, key=key.encode(), options={"reserve_for": owner})
+            stub.Get(request, timeout=60)
+
+    with cluster.plain() as stub, ThreadPoolExecutor(length) as threads:
+        waiters = [threads.submit(reserve, stub) for _ in range(length)]
+        try:
+            eventually(lambda: len(owners) > length + 5, "the queue is full")
+            yield
+        finally:
+            is_over.set()
+        for waiter in waiters:
+            waiter.result()
+
+
+def test_a_transaction_commits_only_in_its_turn(single, running):
+    def test(program):
+        steps = [step("append", "hot", value=program.language)]
+        error = program.fails("transaction", steps=steps, timeoutMs=1500)
+        assert error.outcome == "not applied", error
+        program("transaction", steps=steps)
+
+    keyspace = single.keyspace()
+    programs = connect(running, single.addresses, keyspace)
+    with long_queue(single, keyspace, "hot"):
+        each(programs, test)
+    assert sorted(programs[0]("get", key="hot")["value"].split()) == sorted(one.language for one in programs)
+
+
 def test_rows_share_no_bytes(programs):
     def test(program):
         written, stored = program.language + "/written", program.language + "/stored"

@@ -343,8 +343,9 @@ type ReadOptions struct {
 	// with HISTORY_COMPACTED. 0: read the present.
 	At uint64 `protobuf:"fixed64,6,opt,name=at,proto3" json:"at,omitempty"`
 	// For `Get` in a transaction that has lost a race: reserve the row for this owner, a random number of the caller. The
-	// answer comes when the earlier owners have had their turns. The turn ends when the row is written, or after 50 ms. It
-	// is only advice: it keeps nobody from writing. Needs the right to write the row. Releases before 0.4 ignore it.
+	// answer comes when the earlier owners have had their turns. The turn ends when the row is written, or after 50 ms;
+	// an owner that comes back gets up to a second. It is only advice: it keeps nobody from writing. Needs the right to write
+	// the row. Releases before 0.4 ignore it.
 	ReserveFor uint64 `protobuf:"fixed64,7,opt,name=reserve_for,json=reserveFor,proto3" json:"reserve_for,omitempty"`
 	// Ends the turn of `reserve_for` instead, for a transaction that does not write the row after all. With `lock_waiter`:
 	// leaves the queue.
@@ -522,7 +523,7 @@ type ReadInfo struct {
 	// versions below the time in `session_token`.
 	HasLocks bool `protobuf:"varint,13,opt,name=has_locks,json=hasLocks,proto3" json:"has_locks,omitempty"`
 	// For `Get`: whether the row is reserved for another owner. A transaction that writes it should reserve it first. After
-	// `reserve_for`, this means that the queue was too long, and the read has not had its turn.
+	// `reserve_for`, this means that the turn has not come yet. An owner that asks again keeps its place.
 	// After `lock_waiter`, it means that it is not the caller's turn.
 	IsReserved bool `protobuf:"varint,14,opt,name=is_reserved,json=isReserved,proto3" json:"is_reserved,omitempty"`
 	// For `Get` with `lock_waiter`: the place in the queue. 0: the caller is in no queue, so it should pause before it asks

@@ -81,6 +81,9 @@ export const conflict = (changed = 'a row'): MeridianError =>
     outcome: 'not applied',
   });
 
+export const tooManyWaiters = (row: string): MeridianError =>
+  errorOf('TRANSACTION_CONFLICT', `too many transactions wait for ${row}`, { outcome: 'not applied' });
+
 export const cancelled = (signal?: AbortSignal): Failure =>
   new Failure('CANCELLED', signal?.aborted ? 'the call was aborted' : 'the client is closed', {
     cause: signal?.reason,

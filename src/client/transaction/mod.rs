@@ -40,7 +40,7 @@ use pending::PendingWrite;
 use pinning::Pinning;
 use run::{Run, changed_rows, name_of_change, name_of_row, not_applied};
 use std::{collections::BTreeSet, fmt, sync::Arc, time::Duration};
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 /// After this many runs, the client pauses before the next one.
 const RUNS_WITHOUT_PAUSE: u32 = 2;
@@ -54,6 +54,10 @@ const PAUSE_MAX: Duration = Duration::from_millis(64);
 /// Another run needs as much time as the last one took, but at most this. A commit that the deadline cuts off has an unknown
 /// outcome.
 const RUN_NEEDS_MAX: Duration = Duration::from_millis(125);
+/// A transaction stops asking for its turn when only this part of its time is left. The rest is for its run and its commit.
+const RUN_PART: u32 = 4;
+/// Shortest time between two gets for one turn. A full queue answers at once.
+const TURN_ASK_INTERVAL: Duration = Duration::from_millis(100);
 /// Time limit for ending a turn. It has ended by itself long before.
 const RELEASE_MAX: Duration = Duration::from_secs(1);
 
@@ -152,6 +156,8 @@ impl Client {
     where
         F: Future<Output = Result<T, Error>>,
     {
+        let time_to_wait = deadline - deadline / RUN_PART;
+        let wait_until = Instant::now() + time_to_wait;
         let deadline = Instant::now() + deadline;
         let mut conflict = None;
         let mut hot = Vec::new();
@@ -165,7 +171,7 @@ impl Client {
                 true => None,
                 false => {
                     let owner = *owner.get_or_insert_with(|| env::fast_random_u64().max(1));
-                    Some(Box::pin(transaction.reserve(hot, owner)).await)
+                    Some(Box::pin(transaction.reserve(hot, owner, wait_until)).await?)
                 }
             };
             let committed = match transaction.conflict() {
@@ -212,6 +218,11 @@ fn pause_after(run: u32) -> Duration {
     }
     let longest = PAUSE_FIRST.saturating_mul(1 << (run - RUNS_WITHOUT_PAUSE).min(10)).min(PAUSE_MAX);
     env::jitter(longest)
+}
+
+fn too_many_waiters((keyspace, key): &Place) -> Error {
+    let message = format!("too many transactions wait for {}", name_of_row(keyspace, key));
+    not_applied(meridian_base::error::Error::of_kind(ErrorKind::TransactionConflict, message))
 }
 
 /// The error of a transaction that did not come to an end.
@@ -273,7 +284,7 @@ impl Transaction {
     async fn get_all<K: KeyType>(&self, places: &[Place]) -> Result<Vec<Option<Row<K>>>, Error> {
         // All rows arrive before the first one is proved, so one verify covers them.
         for some in places.chunks(BATCH_ITEMS_MAX) {
-            let reads: Vec<_> = self.unknown_of(some).into_iter().map(|place| self.run.read_row(place, 0)).collect();
+            let reads: Vec<_> = self.unknown_of(some).into_iter().map(|place| self.run.read_row(place)).collect();
             try_join_all(reads).await?;
         }
 
@@ -300,19 +311,25 @@ impl Transaction {
         let known = self.run.state.lock().rows.get(&place).cloned();
         let read = match known {
             Some(read) => read,
-            None => self.run.read_row(place, 0).await?,
+            None => self.run.read_row(place).await?,
         };
         self.run.prove(read.checks).await?;
         Ok(read.row)
     }
 
     /// Reads hot rows before the code runs, each when it is the turn of this run.
-    async fn reserve(&self, rows: Vec<Place>, owner: u64) -> Reserved {
+    ///
+    /// # Errors
+    /// `TRANSACTION_CONFLICT` if a turn has not come `until` then. A commit out of turn would make the owner of the row lose,
+    /// and the deadline could leave its own outcome unknown.
+    async fn reserve(&self, rows: Vec<Place>, owner: u64, until: Instant) -> Result<Reserved, Error> {
         let mut reserved = Reserved { transaction: self.clone(), owner, rows: Vec::new() };
         for place in rows {
-            // The code gets the error when it reads the row itself.
-            if self.run.read_row(place.clone(), reserved.owner).await.is_err() {
-                break;
+            match self.wait_for_turn(&place, owner, until).await {
+                Ok(true) => {}
+                Ok(false) => return Err(too_many_waiters(&place)),
+                // The code gets the error when it reads the row itself.
+                Err(_) => break,
             }
             self.run.state.lock().hot.rewritten.insert(place.clone());
             reserved.rows.push(place);
@@ -321,7 +338,21 @@ impl Transaction {
         if self.run.prove(checks).await.is_err() {
             self.run.forget_reads();
         }
-        reserved
+        Ok(reserved)
+    }
+
+    /// Reads a row when it is the turn of `owner`. Returns false if that has not come `until` then.
+    async fn wait_for_turn(&self, place: &Place, owner: u64, until: Instant) -> Result<bool, Error> {
+        loop {
+            let earliest_next = Instant::now() + TURN_ASK_INTERVAL;
+            if self.run.read_in_turn(place, owner).await?.is_some() {
+                return Ok(true);
+            }
+            if earliest_next.max(Instant::now()) >= until {
+                return Ok(false);
+            }
+            sleep_until(earliest_next).await;
+        }
     }
 
     /// Reads the rows whose keys are in a range, in the order of their keys. Sees the writes of this transaction.

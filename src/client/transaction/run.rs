@@ -142,8 +142,13 @@ impl Run {
         self.deadline.saturating_duration_since(Instant::now())
     }
 
-    /// Reads a row, without proving it. With an `owner` other than 0, waits for its turn at the row.
-    pub(super) async fn read_row(self: &Arc<Self>, place: Place, owner: u64) -> Result<ReadRow, Error> {
+    /// Reads a row, without proving it.
+    pub(super) async fn read_row(self: &Arc<Self>, place: Place) -> Result<ReadRow, Error> {
+        Ok(self.read_in_turn(&place, 0).await?.expect("a read without an owner waits for no turn"))
+    }
+
+    /// As [`Self::read_row`]. With an `owner` other than 0, waits for its turn at the row. `None`: the turn has not come.
+    pub(super) async fn read_in_turn(self: &Arc<Self>, place: &Place, owner: u64) -> Result<Option<ReadRow>, Error> {
         loop {
             let sent = self.prepare_read(&place.0).await?;
             let options = v1::ReadOptions { reserve_for: owner, at: sent.view.at, ..Default::default() };
@@ -153,17 +158,22 @@ impl Run {
             let Answer::Get(reply) = answer.map_err(|error| self.explain(error, &place.0))? else {
                 return Err(mismatched().into());
             };
+            let is_reserved = reply.read.as_ref().is_some_and(|read| read.is_reserved);
+            if is_reserved && owner != 0 {
+                return Ok(None);
+            }
+
             let mut state = self.state.lock();
             if state.snapshots != sent.snapshots {
                 continue;
             }
             state.reads.add_row(sent.view, &place.0, &place.1, &reply)?;
-            if owner == 0 && reply.read.is_some_and(|read| read.is_reserved) {
+            if is_reserved {
                 state.hot.of_others.insert(place.clone());
             }
             let read = ReadRow { row: reply.row, checks: state.reads.checks() };
-            state.rows.insert(place, read.clone());
-            return Ok(read);
+            state.rows.insert(place.clone(), read.clone());
+            return Ok(Some(read));
         }
     }
 

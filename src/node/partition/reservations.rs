@@ -4,14 +4,14 @@
 //! a transaction that has lost *reserves* the row: it reads it when those before it have had their turns.
 //!
 //! A turn is short, because its owner may be dead. An owner that comes back has lost again, perhaps because it is slow. Its next
-//! turn is twice as long as its last run.
+//! turn is twice as long as its last run. The time of a turn runs from the answer to its read, which may wait for a lock first.
 //!
 //! A reservation is only advice. It is not in the log, it refuses no write, and the checks at the commit still decide. So
 //! a new leader, a split or an older node only cost another run.
 //!
 //! Invariants:
-//! * a turn ends when the row is written, when its owner releases it, and after [`TURN_MAX`] at the latest;
-//! * owners get their turns in the order in which they asked;
+//! * a turn ends when the row is written, when its owner releases it, and after twice [`TURN_MAX`] at the latest;
+//! * owners get their turns in the order in which they first asked. One that asks again keeps its place;
 //! * at most [`ROWS_MAX`] rows are reserved, and at most [`WAITING_MAX`] requests wait.
 
 use bytes::Bytes;
@@ -78,14 +78,51 @@ impl Turns {
         last.map_or(FIRST_TURN, |began| (2 * began.elapsed()).clamp(FIRST_TURN, TURN_MAX)) + self.extra_time
     }
 
-    /// Begins a turn. Returns its owner and its end.
-    fn begin(&mut self, key: &[u8], owner: u64, length: Duration) -> (u64, Instant) {
+    /// Begins a turn, whose owner has yet to read the row.
+    fn begin(&mut self, key: &[u8], owner: u64, length: Duration) -> CurrentTurn {
         if self.began[0].len() >= REMEMBERED_TURNS {
             self.began[1] = std::mem::take(&mut self.began[0]);
         }
         let now = Instant::now();
         self.began[0].insert((owner, kv::fingerprint(key)), now);
-        (owner, now + length)
+        CurrentTurn { owner, end: now + length.max(TURN_MAX), length_after_read: Some(length) }
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
+struct CurrentTurn {
+    owner: u64,
+    end: Instant,
+    /// `None`: the owner has read the row, and its time is running.
+    length_after_read: Option<Duration>,
+}
+
+/// A get that reserves a row. Dropping it starts the time of its turn.
+#[derive(Debug)]
+pub struct ReservingRead {
+    reservations: Arc<Reservations>,
+    key: Bytes,
+    owner: u64,
+    has_turn: bool,
+}
+
+impl ReservingRead {
+    /// Whether the wait has ended before the turn came. A row for which no queue is left makes nobody wait.
+    #[must_use]
+    pub fn is_out_of_turn(&self) -> bool {
+        !self.has_turn && self.reservations.is_reserved(&self.key, self.owner)
+    }
+}
+
+impl Drop for ReservingRead {
+    fn drop(&mut self) {
+        let mut state = self.reservations.state.lock();
+        let turn = state.queues.get_mut(&self.key).and_then(|queue| queue.turn.as_mut());
+        if let Some(turn) = turn.filter(|turn| turn.owner == self.owner)
+            && let Some(length) = turn.length_after_read.take()
+        {
+            turn.end = Instant::now() + length;
+        }
     }
 }
 
@@ -98,14 +135,14 @@ struct NextOwner {
 
 #[derive(Debug, Default)]
 struct Queue {
-    /// The owner whose turn it is, and its end. Without one, nobody waits.
-    turn: Option<(u64, Instant)>,
+    /// Without a turn, nobody waits.
+    turn: Option<CurrentTurn>,
     waiting: VecDeque<NextOwner>,
 }
 
 impl State {
     /// Gives the row to the next owner that still waits, if `is_over` is true of the current turn.
-    fn end_turn(&mut self, key: &[u8], is_over: impl FnOnce((u64, Instant)) -> bool) {
+    fn end_turn(&mut self, key: &[u8], is_over: impl FnOnce(CurrentTurn) -> bool) {
         let Some(queue) = self.queues.get_mut(key).filter(|queue| queue.turn.is_some_and(is_over)) else { return };
         queue.turn = None;
         while queue.turn.is_none()
@@ -123,12 +160,15 @@ impl Reservations {
         self.state.lock().turns.extra_time = 4 * round_trip;
     }
 
-    /// Waits for the turn of `owner`, at most `until` then. Returns whether it has begun.
-    pub async fn reserve(self: &Arc<Self>, key: &[u8], owner: u64, until: Instant) -> bool {
-        match self.join(key, owner) {
+    /// Waits for the turn of `owner`, at most `until` then. Keep the result until the row is read.
+    pub async fn reserve(self: &Arc<Self>, key: &Bytes, owner: u64, until: Instant) -> ReservingRead {
+        // It exists before the wait, so that a request which is cancelled just as its turn begins starts the time, too.
+        let mut read = ReservingRead { reservations: Arc::clone(self), key: key.clone(), owner, has_turn: false };
+        read.has_turn = match self.join(key, owner) {
             Ok(begun) => matches!(timeout_at(until, begun).await, Ok(Ok(()))),
             Err(has_turn) => has_turn,
-        }
+        };
+        read
     }
 
     /// Joins the queue of a row. The error means that there is nothing to wait for, and says whether `owner` has its turn.
@@ -143,13 +183,20 @@ impl Reservations {
         }
         let queue = queues.get_mut(key).ok_or(false)?;
         let length = turns.length(key, owner);
-        let (current, _) = *queue.turn.get_or_insert_with(|| turns.begin(key, owner, length));
-        if current == owner || *waiting >= WAITING_MAX {
-            return Err(current == owner);
+        if queue.turn.get_or_insert_with(|| turns.begin(key, owner, length)).owner == owner {
+            return Err(true);
         }
+
+        // One request waits only for a part of its deadline, so a long queue takes several.
         let (begin, begun) = oneshot::channel();
-        queue.waiting.push_back(NextOwner { owner, length, begin });
-        *waiting += 1;
+        if let Some(earlier) = queue.waiting.iter_mut().find(|next| next.owner == owner) {
+            earlier.begin = begin;
+        } else if *waiting < WAITING_MAX {
+            queue.waiting.push_back(NextOwner { owner, length, begin });
+            *waiting += 1;
+        } else {
+            return Err(false);
+        }
         Ok(begun)
     }
 
@@ -163,8 +210,8 @@ impl Reservations {
     /// Ends a turn that is over, and returns the end of the next one. Removes the queue if there is none.
     fn next_end(&self, key: &[u8]) -> Option<Instant> {
         let (mut state, now) = (self.state.lock(), Instant::now());
-        state.end_turn(key, |(_, end)| end <= now && !planted(Bug::ReservationNeverEnds));
-        let end = state.queues.get(key)?.turn.map(|(_, end)| end);
+        state.end_turn(key, |turn| turn.end <= now && !planted(Bug::ReservationNeverEnds));
+        let end = state.queues.get(key)?.turn.map(|turn| turn.end);
         if end.is_none() {
             let queue = state.queues.remove(key);
             invariant!(queue.is_some_and(|queue| queue.waiting.is_empty()), "no request waits for a free row");
@@ -175,7 +222,7 @@ impl Reservations {
 
     /// Ends the turn of `owner`, if it has one.
     pub fn release(&self, key: &[u8], owner: u64) {
-        self.state.lock().end_turn(key, |(current, _)| current == owner);
+        self.state.lock().end_turn(key, |turn| turn.owner == owner);
     }
 
     /// Whether an owner other than this one has its turn.
@@ -183,7 +230,7 @@ impl Reservations {
     #[must_use]
     pub fn is_reserved(&self, key: &[u8], owner: u64) -> bool {
         let turn = || self.state.lock().queues.get(key)?.turn;
-        self.is_any() && turn().is_some_and(|(current, _)| current != owner)
+        self.is_any() && turn().is_some_and(|turn| turn.owner != owner)
     }
 
     /// The row for which most owners wait, and their number.
@@ -235,11 +282,16 @@ mod tests {
 
     const KEY: &[u8] = b"hot";
 
+    /// Whether the turn begins in time. The row is read at once.
+    async fn has_turn(rows: &Arc<Reservations>, key: &[u8], owner: u64, until: Instant) -> bool {
+        rows.reserve(&Bytes::copy_from_slice(key), owner, until).await.has_turn
+    }
+
     #[tokio::test(start_paused = true)]
     async fn owners_get_their_turns_in_order_and_none_keeps_it() {
         let (rows, began) = (Arc::<Reservations>::default(), Instant::now());
         let reserve =
-            async |owner, ms| (rows.reserve(KEY, owner, began + Duration::from_millis(ms)).await, began.elapsed());
+            async |owner, ms| (has_turn(&rows, KEY, owner, began + Duration::from_millis(ms)).await, began.elapsed());
         let released = async {
             sleep(FIRST_TURN / 5).await;
             rows.release(KEY, 2);
@@ -258,7 +310,7 @@ mod tests {
     async fn an_owner_that_comes_back_gets_twice_the_time_of_its_last_run() {
         for (run_ms, turn_ms) in [(10, 50), (100, 200), (700, 1_000)] {
             let rows = Arc::<Reservations>::default();
-            let reserve = async |owner| assert!(rows.reserve(KEY, owner, Instant::now() + 2 * TURN_MAX).await);
+            let reserve = async |owner| assert!(has_turn(&rows, KEY, owner, Instant::now() + 2 * TURN_MAX).await);
             reserve(1).await;
             sleep(Duration::from_millis(run_ms)).await;
             rows.release(KEY, 1);
@@ -273,12 +325,37 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn an_owner_that_asks_again_keeps_its_place() {
+        let rows = Arc::<Reservations>::default();
+        let began = Instant::now();
+        let reserve = async |owner, ms| has_turn(&rows, KEY, owner, began + Duration::from_millis(ms)).await;
+        let twice = async { (reserve(2, 20).await, reserve(2, 900).await, began.elapsed()) };
+
+        let (_, second, _) = tokio::join!(biased; reserve(1, 900), twice, reserve(3, 900));
+        assert_eq!(second, (false, true, FIRST_TURN));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_time_of_a_turn_runs_from_the_answer_to_its_read() {
+        for (read_ms, next_ms) in [(300, 350), (5_000, 1_000)] {
+            let rows = Arc::<Reservations>::default();
+            let began = Instant::now();
+            let slow_read = async {
+                let _read = rows.reserve(&Bytes::from_static(KEY), 1, began).await;
+                sleep(Duration::from_millis(read_ms)).await;
+            };
+            let next = async { (has_turn(&rows, KEY, 2, began + 9 * TURN_MAX).await, began.elapsed().as_millis()) };
+            assert_eq!(tokio::join!(biased; slow_read, next).1, (true, next_ms));
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn rows_and_waiting_requests_are_bounded() {
         let rows = Arc::<Reservations>::default();
-        let at_once = |key: &[u8], owner| rows.reserve(key, owner, Instant::now() + FIRST_TURN).now_or_never();
+        let at_once = |key: &[u8], owner| has_turn(&rows, key, owner, Instant::now() + FIRST_TURN).now_or_never();
         assert_eq!([at_once(KEY, 1), at_once(KEY, 1)], [Some(true); 2], "a repeated request keeps its turn");
-        assert!((0..WAITING_MAX).all(|_| at_once(KEY, 2).is_none()));
-        assert_eq!(at_once(KEY, 2), Some(false));
+        assert!((3..).take(WAITING_MAX).all(|owner| at_once(KEY, owner).is_none()));
+        assert_eq!([at_once(KEY, 2), at_once(KEY, 3)], [Some(false), None]);
         assert!((1..ROWS_MAX).all(|row| at_once(&row.to_be_bytes(), 1) == Some(true)));
         assert_eq!(at_once(b"one more", 1), Some(false));
     }

@@ -224,7 +224,7 @@ kinds! {
     UncleanStarts = "unclean_starts", "host-checks.md#unclean-starts", Warning => alert("MeridianUncleanStarts", "0s");
     /// A node has less memory than `memory.bytes_max`.
     MemoryLimit = "memory_limit", "capacity.md#capacity", Warning => alert("MeridianMemoryLimit", "5m");
-    /// Other processes fill the control group of a node, or its files on tmpfs take much of its memory.
+    /// Other processes or sockets fill the control group of a node, or its files on tmpfs take much of its memory.
     MemoryShared = "memory_shared", "capacity.md#what-the-kernel-counts", Warning => None;
     /// Large requests or answers have waited for memory for several seconds.
     ClientsWait = "clients_wait", "capacity.md#requests-and-answers", Warning => None;

@@ -35,8 +35,9 @@ pub struct ReadOptions {
     #[prost(fixed64, tag = "6")]
     pub at: u64,
     /// For `Get` in a transaction that has lost a race: reserve the row for this owner, a random number of the caller. The
-    /// answer comes when the earlier owners have had their turns. The turn ends when the row is written, or after 50 ms. It
-    /// is only advice: it keeps nobody from writing. Needs the right to write the row. Releases before 0.4 ignore it.
+    /// answer comes when the earlier owners have had their turns. The turn ends when the row is written, or after 50 ms;
+    /// an owner that comes back gets up to a second. It is only advice: it keeps nobody from writing. Needs the right to write
+    /// the row. Releases before 0.4 ignore it.
     #[prost(fixed64, tag = "7")]
     pub reserve_for: u64,
     /// Ends the turn of `reserve_for` instead, for a transaction that does not write the row after all. With `lock_waiter`:
@@ -110,7 +111,7 @@ pub struct ReadInfo {
     #[prost(bool, tag = "13")]
     pub has_locks: bool,
     /// For `Get`: whether the row is reserved for another owner. A transaction that writes it should reserve it first. After
-    /// `reserve_for`, this means that the queue was too long, and the read has not had its turn.
+    /// `reserve_for`, this means that the turn has not come yet. An owner that asks again keeps its place.
     /// After `lock_waiter`, it means that it is not the caller's turn.
     #[prost(bool, tag = "14")]
     pub is_reserved: bool,

@@ -215,8 +215,7 @@ impl Coordinator {
 
         // The anchor is on this node. A look at it saves an attempt that would prepare the other parts in vain.
         let first = plan.prepare(listed.id(), 0, lowest);
-        let group = self.anchor.group();
-        let is_doomed = !group.is_leader() || group.read(|machine, _| machine.store().is_outdated(&first));
+        let is_doomed = !self.anchor.group().is_leader() || participant::is_outdated(&self.anchor, &first);
         let is_known = self.contention.is_contended(&plan.outline.parts[0]);
         let refusal = if is_known && !is_doomed { None } else { participant::refusal_of(&node, &self.anchor, &first) };
         if let Some(vote) = refusal.as_ref().filter(|_| !is_known) {

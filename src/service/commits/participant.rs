@@ -111,6 +111,11 @@ pub(super) fn lock_against(node: &Node, partition: &Partition, step: &kv::Step) 
     Some(lock)
 }
 
+/// Whether a row that this step has read has changed.
+pub(super) fn is_outdated(partition: &Partition, step: &kv::Step) -> bool {
+    partition.group().read(|machine, _| machine.store().is_outdated(step))
+}
+
 /// The vote on a `Prepare` that would only meet a lock in the log, or that must let other requests go first.
 pub(super) fn refusal_of(node: &Node, partition: &Partition, step: &kv::Step) -> Option<Vote> {
     if let Some(lock) = lock_against(node, partition, step) {
@@ -123,6 +128,7 @@ pub(super) fn refusal_of(node: &Node, partition: &Partition, step: &kv::Step) ->
     let waits = partition.lock_waits();
     let is_wanted = match waits.queue().turn_of(step) {
         Turn::Own => false,
+        Turn::Other(_) if is_outdated(partition, step) => false,
         Turn::Other(lock) if node.feature_level().is_at_least(CONTENTION) => return Some(Vote::Locked(lock)),
         Turn::Other(_) | Turn::Free => waits.is_wanted(step),
     };

@@ -26,7 +26,7 @@ impl Service for Steps {
     fn handle(&self, from: NodeId, body: Bytes, reply: Reply) {
         let Some(carrier) = self.0.upgrade() else { return };
         let Ok(request) = StepRequest::decode(body) else {
-            return tracing::error!(%from, "an unreadable step came; dropped");
+            return tracing::error!(%from, "a step of a transaction cannot be decoded; it is ignored");
         };
         if let Some(id) = request.hurried {
             if let Some(partition) = carrier.node.partition(PartitionId(request.partition)) {

@@ -37,6 +37,12 @@ pub(super) async fn prepare_in_turn(
     }
 
     points::pass(Point::TurnBegun, partition.id).await;
+    if participant::is_outdated(partition, &step) {
+        // It will lock nothing. If it kept its turn for a log round, a long queue of such parts would outlast their
+        // deadlines, and no client would learn that it must read again.
+        drop(queued);
+        return participant::propose(node, partition, step, Urgency::Now, deadline).await;
+    }
     let voted = participant::propose(node, partition, step, Urgency::Now, deadline).await?;
 
     // Successors wait for the end of this transaction, so its last steps must not be deferred.

@@ -98,9 +98,10 @@ impl Call<'_> {
             self.partition.counters().read(&key, row.as_ref().map_or(0, value_bytes));
             served += 1;
             let mut info = later.remove(&at).unwrap_or_else(|| info.clone());
-            info.is_reserved =
-                waited.map_or_else(|| self.partition.reservations.is_reserved(&key, owner), |waited| !waited.has_turn);
-            info.waits_since = waited.map_or(0, |waited| waited.since);
+            match &waited {
+                Some(waited) => waited.describe(&mut info),
+                None => info.is_reserved = self.partition.reservations.is_reserved(&key, owner),
+            }
             Ok(Answer::Get(get_reply(key, row, info)))
         };
         let answers = keys.into_iter().zip(rows).enumerate().map(answer).collect();

@@ -3,14 +3,14 @@
 use crate::support::{Cluster, PATIENCE, eventually, get, put, virtual_time};
 use futures_util::future::join_all;
 use meridian::{
-    client::{Client, Transaction},
+    client::{Client, Outcome, Transaction},
     proto::v1,
 };
 use std::{
     sync::atomic::{AtomicBool, AtomicU32, Ordering},
     time::Duration,
 };
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 #[tokio::test(start_paused = true)]
 async fn programs_that_write_hot_rows_in_any_order_all_commit() {
@@ -133,6 +133,51 @@ async fn a_slow_transaction_gets_its_turn_beside_quick_ones() {
         assert!(change_stock(&client, 150).await > 1);
     })
     .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_queue_that_outlasts_the_deadline_keeps_its_rate_and_leaves_no_outcome_unknown() {
+    const WORK: Duration = Duration::from_millis(20);
+    const LOAD: Duration = Duration::from_secs(6);
+    let _time = virtual_time();
+    let cluster = Cluster::start(3, 3).await;
+    cluster.create_split("wide", &["p"], 3).await;
+    let client = cluster.client().await;
+    let rows = client.keyspace("wide");
+
+    // An increment leads the commit, so the total is locked. After a put, the total leads.
+    for increments in [false, true] {
+        let total = format!("total/{increments}");
+        let end = Instant::now() + LOAD;
+        let (commits, failures) = (AtomicU32::new(0), AtomicU32::new(0));
+        let work = async |worker: u32| {
+            let order = format!("order/{worker}");
+            let body = async |t: Transaction| {
+                let stars = t.get(&rows, &total).await?.map_or(0, |row| row.value.len());
+                sleep(WORK).await;
+                t.put(&rows, &total, vec![b'*'; stars + 1]);
+                if increments {
+                    t.increment(&rows, format!("{order}/count"), 1)
+                } else {
+                    t.put(&rows, &order, "")
+                }
+                Ok(())
+            };
+            while Instant::now() < end {
+                let result = client.transaction_within(Duration::from_secs(1), &body).await;
+                let count = if result.is_ok() { &commits } else { &failures };
+                count.fetch_add(1, Ordering::Relaxed);
+                if let Err(error) = result {
+                    assert_eq!(error.outcome(), Some(Outcome::NotApplied), "{error}");
+                }
+            }
+        };
+        join_all((0..150).map(work)).await;
+
+        let (commits, failures) = (commits.into_inner(), failures.into_inner());
+        assert_eq!(rows.get(&total).await.unwrap().unwrap().value.len(), commits as usize);
+        assert!(failures > 0 && 2 * WORK * commits > LOAD, "{commits} commits, {failures} failures");
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -1262,8 +1262,9 @@ class ReadInfo:
     #: still change other rows, with versions below the time in `session_token`.
     has_locks: bool
     #: For `Get`: whether the row is reserved for another owner. A transaction that writes it should
-    #: reserve it first. After `reserve_for`, this means that the queue was too long, and the read
-    #: has not had its turn. After `lock_waiter`, it means that it is not the caller's turn.
+    #: reserve it first. After `reserve_for`, this means that the turn has not come yet. An owner
+    #: that asks again keeps its place. After `lock_waiter`, it means that it is not the caller's
+    #: turn.
     is_reserved: bool
     #: For `Get` with `lock_waiter`: the place in the queue. 0: the caller is in no queue, so it
     #: should pause before it asks again. That happens if the queue is full, and with nodes before

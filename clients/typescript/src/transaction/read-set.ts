@@ -1,7 +1,7 @@
 import { type Calls, type Plan, timeLeft } from '../calls.js';
 import { SNAPSHOT } from '../connection/methods.js';
 import type { RangePlace } from '../connection/table.js';
-import { MeridianError, conflict } from '../errors.js';
+import { MeridianError, conflict, tooManyWaiters } from '../errors.js';
 import {
   type GetReply,
   type RangeCheck,
@@ -13,10 +13,15 @@ import type * as types from '../generated/meridian/v1/types.js';
 import { Reading, type Row, randomOwner } from '../reads.js';
 import { type ScanPage, Scanner } from '../scan/scanner.js';
 import { partitionTimeOf } from '../session.js';
+import { sleep } from '../signals.js';
 import { Moment } from './moment.js';
 
 /** Most rows that a run reserves. Each takes a round trip, while the earlier ones are held. */
 const RESERVED_MAX = 8;
+/** A transaction stops asking for its turn when only this part of its time is left. The rest is for its run and its commit. */
+const RUN_PART = 4;
+/** Shortest time between two gets for one turn. A full queue answers at once. */
+const TURN_ASK_INTERVAL_MS = 100;
 /** A run pins a snapshot when it has sent more checks than this, and four for each row and range. */
 const CHECKS_FREE = 1000;
 const CHECKS_PER_READ = 4;
@@ -56,9 +61,15 @@ export class Experience {
   retryPinAt = 0;
   /** The last row or range that has changed, for people. */
   changed: string | undefined;
+  /** It asks for no turn again after this time. */
+  readonly waitUntil: number;
 
-  noteChangedRow({ keyspace, key }: { keyspace: string; key: Buffer }): void {
-    this.changed = `the row ${JSON.stringify(key.toString('utf8', 0, KEY_SHOWN_MAX))} of ${keyspace}`;
+  constructor(plan: Plan) {
+    this.waitUntil = plan.deadline - timeLeft(plan) / RUN_PART;
+  }
+
+  noteChangedRow(row: { keyspace: string; key: Buffer }): void {
+    this.changed = describeRow(row);
   }
 
   /** Remembers the first check that has failed. */
@@ -68,6 +79,10 @@ export class Experience {
     if (row) this.noteChangedRow(row);
     else if (range) this.changed = `a range of ${range.keyspace}`;
   }
+}
+
+function describeRow({ keyspace, key }: { keyspace: string; key: Buffer }): string {
+  return `the row ${JSON.stringify(key.toString('utf8', 0, KEY_SHOWN_MAX))} of ${keyspace}`;
 }
 
 export function nameOf(keyspace: string, key: Buffer): RowName {
@@ -272,16 +287,32 @@ export class ReadSet {
   /**
    * Reads the rows that the last run wanted to change, each when it is the turn of this run. The leaders keep the
    * queues. A turn ends with the write, or when its time is over.
+   *
+   * Fails if a turn does not come in time. A commit out of turn would make the owner of the row lose, and the deadline
+   * could leave its own outcome unknown.
    */
   async #reserve(hot: RowName[]): Promise<void> {
     for (const name of hot) {
-      const reading = this.#reading(name.keyspace);
-      reading.options.reserveFor = this.experience.owner ??= randomOwner();
       // The function gets an error when it reads the row itself.
-      const reply = await reading.get(this.plan, name.key).catch(() => undefined);
+      const reply = await this.#waitForTurn(name).catch(() => undefined);
       if (!reply) break;
+      if (reply.read?.isReserved) throw tooManyWaiters(describeRow(name));
       this.#add(name, reply, false);
     }
     await this.#prove();
+  }
+
+  /** Reads a row until it is no longer reserved for another owner, or the time to wait is over. */
+  async #waitForTurn(name: RowName): Promise<GetReply> {
+    const reading = this.#reading(name.keyspace);
+    reading.options.reserveFor = this.experience.owner ??= randomOwner();
+    for (;;) {
+      const earliestNext = performance.now() + TURN_ASK_INTERVAL_MS;
+      const reply = await reading.get(this.plan, name.key);
+      const now = performance.now();
+      if (!reply.read?.isReserved || Math.max(now, earliestNext) >= this.experience.waitUntil) return reply;
+      // The next get fails if the call is aborted meanwhile.
+      if (earliestNext > now) await sleep(earliestNext - now, this.plan.signal);
+    }
   }
 }

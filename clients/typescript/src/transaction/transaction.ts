@@ -75,7 +75,7 @@ export class Transaction {
 
   /** @internal */
   static async run<T>(calls: Calls, plan: Plan, body: (t: Transaction) => T | Promise<T>, session?: Session) {
-    const experience = new Experience();
+    const experience = new Experience(plan);
     for (let run = 1; ; run++) {
       const began = performance.now();
       const t = new Transaction(calls, plan, experience);

@@ -52,6 +52,10 @@ public final class Transaction {
     private static final int RUNS_THAT_YIELD = 2;
     /** Most rows that a run reserves. Each takes a round trip, while the earlier ones are held. */
     private static final int RESERVED_MAX = 8;
+    /** A transaction stops asking for its turn when only this part of its time is left, for its run and its commit. */
+    private static final int RUN_PART = 4;
+    /** Shortest time between two gets for one turn. A full queue answers at once. */
+    private static final long TURN_ASK_INTERVAL = Duration.ofMillis(100).toNanos();
 
     /** A run takes a snapshot when it has sent more checks than this, plus {@link #CHECKS_PER_READ} for each read. */
     private static final int CHECKS_FREE = 1000;
@@ -78,6 +82,8 @@ public final class Transaction {
         List<Place> hot = List.of();
         /** The owner of all its reservations. The leaders give a longer turn to an owner that comes back. */
         final long owner = ThreadLocalRandom.current().nextLong() | 1;
+        /** It asks for no turn again when fewer nanoseconds are left. */
+        long timeForRun;
 
         int losses;
         /** No snapshot is tried until this many runs have lost. */
@@ -89,8 +95,7 @@ public final class Transaction {
         String changed = "a row";
 
         void noteChange(String keyspace, ByteString key) {
-            ByteString shown = key.substring(0, Math.min(key.size(), KEY_SHOWN_MAX));
-            changed = "the row \"" + TextFormat.escapeBytes(shown) + "\" of " + keyspace;
+            changed = describeRow(keyspace, key);
         }
 
         /** Returns whether all checks have held. If not, remembers the first that has failed. */
@@ -158,6 +163,7 @@ public final class Transaction {
 
     static <T> T run(Calls calls, Plan plan, Function<Transaction, T> body) {
         var past = new Past();
+        past.timeForRun = plan.left() / RUN_PART;
         for (int run = 1; ; run++) {
             long began = System.nanoTime();
             var t = new Transaction(calls, plan, past);
@@ -180,10 +186,18 @@ public final class Transaction {
             if (plan.left() <= pause + Math.min(RUN_RESERVE_MAX, System.nanoTime() - began)) {
                 throw Errors.conflict(past.changed);
             }
-            if (!Transactions.awaitCluster(() -> Threads.sleep(pause, new CompletableFuture<>()))
-                    || plan.isCancelled()) {
-                throw Errors.with(Errors.cancelled(), Outcome.NOT_APPLIED);
-            }
+            pause(plan, pause);
+        }
+    }
+
+    private static String describeRow(String keyspace, ByteString key) {
+        ByteString shown = key.substring(0, Math.min(key.size(), KEY_SHOWN_MAX));
+        return "the row \"" + TextFormat.escapeBytes(shown) + "\" of " + keyspace;
+    }
+
+    private static void pause(Plan plan, long nanos) {
+        if (!Transactions.awaitCluster(() -> Threads.sleep(nanos, new CompletableFuture<>())) || plan.isCancelled()) {
+            throw Errors.with(Errors.cancelled(), Outcome.NOT_APPLIED);
         }
     }
 
@@ -458,19 +472,39 @@ public final class Transaction {
     /**
      * Reads the rows that the last run wanted to change, each when it is the turn of this run. The leaders keep the
      * queues. A turn ends with the write, or when its time is over.
+     *
+     * <p>Fails if a turn does not come in time. A commit out of turn would make the owner of the row lose, and the
+     * deadline could leave its own outcome unknown.
      */
     private void reserve(List<Place> hot) {
-        Read read = Read.reserving(past.owner);
         for (Place at : hot) {
             // The function gets an error when it reads the row itself.
-            GetReply reply =
-                    await(() -> leaders(at.keyspace()).get(plan, at.key(), read).exceptionally(error -> null));
+            GetReply reply = waitForTurn(at);
             if (reply == null) {
                 break;
             }
             reads.addRow(at, reply, 0);
         }
         prove(null);
+    }
+
+    /** Reads a row until it is no longer reserved for another owner. Returns null if a get fails. */
+    private GetReply waitForTurn(Place at) {
+        Read read = Read.reserving(past.owner);
+        while (true) {
+            long asked = System.nanoTime();
+            GetReply reply =
+                    await(() -> leaders(at.keyspace()).get(plan, at.key(), read).exceptionally(error -> null));
+            if (reply == null || !reply.getRead().getIsReserved()) {
+                return reply;
+            }
+
+            long pause = Math.max(0, TURN_ASK_INTERVAL - (System.nanoTime() - asked));
+            if (plan.left() - pause <= past.timeForRun) {
+                throw Errors.tooManyWaiters(describeRow(at.keyspace(), at.key()));
+            }
+            pause(plan, pause);
+        }
     }
 
     /** Returns how to read from a keyspace. A snapshot holds only for the keyspaces that it has named. */

@@ -70,6 +70,10 @@ public final class Errors {
                 Outcome.NOT_APPLIED);
     }
 
+    public static MeridianException tooManyWaiters(String row) {
+        return with(of("TRANSACTION_CONFLICT", "too many transactions wait for " + row), Outcome.NOT_APPLIED);
+    }
+
     public static MeridianException late() {
         return of("DEADLINE_EXCEEDED", "the timeout has passed");
     }
