@@ -19,12 +19,13 @@ use bytes::Bytes;
 use meridian_base::{
     error::{Error, ErrorKind, Reason},
     feature::Level,
+    invariant,
     key::Version,
     plant::{Bug, planted},
 };
 use meridian_client::token::{Seen, SessionToken};
 use meridian_kv as kv;
-use meridian_node::CommittedWrite;
+use meridian_node::{CommittedWrite, WritePermit};
 use meridian_placement::store_names::SMALL_REVISIONS;
 use meridian_proto::{
     op::{self, Answer},
@@ -33,97 +34,140 @@ use meridian_proto::{
 use meridian_raft::LogPosition;
 use meridian_telemetry::{self as telemetry, traces::Span};
 
+/// Closed times, by which a snapshot covers all that a client did before.
+const CLOSED_TIMES: Level = Level::THIRD;
+/// Transactions, TTLs and leases, and a version for the deletion of a range.
+const LIFETIMES: Level = Level::SECOND;
+/// The deletion of a range counts as one of several parts in its session.
+const RANGE_PARTS: Level = Level::THIRD;
+
+/// A valid write that has no place in the queue yet.
+struct CheckedWrite {
+    asked: AskedWrite,
+    write: kv::Write,
+    /// The bytes of the previous rows that its answer will have.
+    previous_bytes: u64,
+}
+
 impl Call<'_> {
     /// Executes the first of these writes together, removes them, and returns one answer for each, in order. If the
     /// previous rows that they return would make the message too large, the other writes are left.
     pub(super) async fn writes(&self, requests: &mut Vec<op::Request>) -> Vec<Result<Answer, Error>> {
-        let mut writes = Vec::with_capacity(requests.len());
-        let mut asked = Vec::with_capacity(requests.len());
         let mut permit = self.partition.write_permit(self.deadline);
-        // So that a snapshot with one of these writes has all that its client did before.
-        let ahead = self.node.seen_ahead().filter(|_| self.node.feature_level().is_at_least(Level::THIRD));
-        let close = ahead.map(|until| kv::Write { session: None, op: kv::Op::Close { until } });
-        writes.extend(close.filter(|close| permit.admit(close, 0).is_ok()));
-        let closes = writes.len();
-        let mut previous_bytes = 0;
-        let mut left = std::mem::take(requests).into_iter();
-        // For each valid write: the position of its request, and the bytes of its previous rows.
-        let mut valid = Vec::with_capacity(left.len());
-        for (at, request) in left.by_ref().enumerate() {
-            asked.push(self.check_write(request).map(|(asked, write, bytes)| {
-                previous_bytes += bytes;
-                valid.push((at, bytes));
-                writes.push(write);
-                asked
-            }));
-            if previous_bytes >= SLICE_BYTES {
-                break;
-            }
-        }
-        requests.extend(left);
-        let refused = permit.admit_all(writes[closes..].iter().zip(valid.iter().map(|(_, bytes)| *bytes)));
-        for (at, error) in refused.into_iter().rev() {
-            writes.remove(closes + at);
-            asked[valid[at].0] = Err(error);
-        }
+        let mut writes = Vec::with_capacity(requests.len());
+        writes.extend(self.closing_write(&mut permit));
+        let own_writes = writes.len();
+
+        // A refused write keeps its position, because answers must be in the order of the requests.
+        let mut checked = self.check_slice(requests);
+        admit_valid(&mut permit, &mut checked);
+        let mut enqueue = |valid: CheckedWrite| {
+            writes.push(valid.write);
+            valid.asked
+        };
+        let asked: Vec<Result<AskedWrite, Error>> = checked.into_iter().map(|write| write.map(&mut enqueue)).collect();
+
         if writes.iter().any(|write| write.op.has_lifetime()) {
-            // If the deadline passes meanwhile, the partition refuses the writes.
+            // An expiry is computed from the clock. If the deadline passes meanwhile, the partition refuses the writes.
             Box::pin(self.node.wait_for_clock(self.deadline)).await;
         }
-        let span = Span::of_part("log round");
+        let mut written = Box::pin(self.log_round(writes, permit)).await.into_iter().skip(own_writes);
+
+        let mut infos = WriteInfos { call: self, last: None };
+        let mut answer = |asked: AskedWrite| {
+            let written = written.next().expect("each queued write has a result");
+            self.write_answer(&asked, written, &mut infos)
+        };
+        let answers = asked.into_iter().map(|asked| asked.and_then(&mut answer)).collect();
+        invariant!(written.next().is_none(), "each result belongs to a request");
+        answers
+    }
+
+    /// A write that raises the partition's time, if a client has seen a later one elsewhere. Otherwise a snapshot could have
+    /// a write of that client, and lack an earlier one.
+    fn closing_write(&self, permit: &mut WritePermit) -> Option<kv::Write> {
+        let until = self.node.seen_ahead().filter(|_| self.node.feature_level().is_at_least(CLOSED_TIMES))?;
+        let close = kv::Write { session: None, op: kv::Op::Close { until } };
+        permit.admit(&close, 0).is_ok().then_some(close)
+    }
+
+    /// Removes and checks the first requests, until their previous rows fill a message.
+    fn check_slice(&self, requests: &mut Vec<op::Request>) -> Vec<Result<CheckedWrite, Error>> {
+        let mut unchecked = std::mem::take(requests).into_iter();
+        let mut checked = Vec::with_capacity(unchecked.len());
+        let mut previous_bytes = 0;
+        while previous_bytes < SLICE_BYTES
+            && let Some(request) = unchecked.next()
+        {
+            let write = self.check_write(request);
+            previous_bytes += write.as_ref().map_or(0, |valid| valid.previous_bytes);
+            checked.push(write);
+        }
+
+        requests.extend(unchecked);
+        checked
+    }
+
+    /// Puts writes into the log, and waits until they are applied. Returns one result for each.
+    async fn log_round(&self, writes: Vec<kv::Write>, permit: WritePermit) -> Vec<Result<CommittedWrite, Error>> {
+        // The holder of a lock defers its last steps unless it learns that a write waits for them.
         let on_lock = |lock: &kv::Lock| hurry(self.node, &self.partition, lock);
-        let written = Box::pin(span.run(self.partition.write_all_with(writes, permit, &on_lock))).await;
+        let span = Span::of_part("log round");
+        let written = span.run(self.partition.write_all_with(writes, permit, &on_lock)).await;
+
         if let Some(Ok(first)) = written.first() {
             span.note("meridian.partition", self.partition.id.0 as i64);
             span.note("meridian.log_index", first.at.index as i64);
         }
-        drop(span);
-        let mut written = written.into_iter().skip(closes);
-        let mut infos = WriteInfos { call: self, last: None };
-        let mut answer = |asked: AskedWrite| {
-            let written = written.next().expect("one result for each write");
-            self.write_answer(&asked, written, &mut infos)
-        };
-        asked.into_iter().map(|asked| asked.and_then(&mut answer)).collect()
+        written
     }
 
-    /// Checks a write. Returns what its answer needs, the write itself,
-    /// and the bytes of the previous rows that the answer will have.
-    fn check_write(&self, request: op::Request) -> Result<(AskedWrite, kv::Write, u64), Error> {
+    /// Turns a request into a write for the log.
+    fn check_write(&self, request: op::Request) -> Result<CheckedWrite, Error> {
         let op = request.op.ok_or_else(op::unknown)?;
         if self.is_closed && !is_restore(&op) {
             return Err(convert::rows_lost(self.partition.id));
         }
-
-        let (answer_bytes_max, is_batch, is_part) = (answer_bytes_max(&op), op.key().is_none(), self.is_part(&op)?);
+        let is_part = self.is_part(&op)?;
         // Rights were checked for the keyspaces that the rows name. Such a request comes here only if this node's map has
         // changed since it was put into its bundle.
         if matches!(op, op::Op::Transact(_)) && names_other_keyspace(&op) {
             return Err(Error::new(Reason::WrongPartition, "the transaction has rows of other keyspaces"));
         }
+
+        // One previous row always fits into an answer.
+        let previous_bytes_max = if op.key().is_some() { u64::MAX } else { answer_bytes_max(&op) };
         let tokens = convert::tokens_of(request.route.and_then(|route| route.tokens));
         let mut write = self.rules.write(op, tokens)?.ok_or_else(op::unknown)?;
         write.session.iter_mut().for_each(|session| session.is_part = is_part);
         if self.is_etcd {
             prepare_restore(&mut write.op, self.node.feature_level())?;
         }
+        self.fit_to_feature_level(&mut write)?;
+
+        // This must be refused now. Once the write is in the log, its answer could not be sent.
+        let previous_bytes = self.partition.previous_bytes(&write.op);
+        if previous_bytes > previous_bytes_max {
+            return Err(convert::previous_too_large(previous_bytes, previous_bytes_max));
+        }
+        Ok(CheckedWrite { asked: AskedWrite { keys: convert::keys_of(&write.op) }, write, previous_bytes })
+    }
+
+    /// Every replica must be able to apply a write. So it is refused or takes its older form while older nodes may run.
+    fn fit_to_feature_level(&self, write: &mut kv::Write) -> Result<(), Error> {
         if write.op.is_new() {
             let is_transaction = matches!(write.op, kv::Op::Transaction(_));
             let what = if is_transaction { "a transaction" } else { "a time to live or a lease" };
-            self.node.feature_level().require(Level::SECOND, what)?;
+            self.node.feature_level().require(LIFETIMES, what)?;
         }
         self.check_increments(&write.op)?;
+
         if let kv::Op::DeleteRange { versioned, .. } = &mut write.op {
             let level = self.node.feature_level();
-            *versioned = level.is_at_least(Level::SECOND);
-            write.session.iter_mut().for_each(|session| session.is_part = level.is_at_least(Level::THIRD));
+            *versioned = level.is_at_least(LIFETIMES);
+            write.session.iter_mut().for_each(|session| session.is_part = level.is_at_least(RANGE_PARTS));
         }
-        let previous_bytes = self.partition.previous_bytes(&write.op);
-        if is_batch && previous_bytes > answer_bytes_max {
-            return Err(convert::previous_too_large(previous_bytes, answer_bytes_max));
-        }
-        let keys = convert::keys_of(&write.op);
-        Ok((AskedWrite { keys }, write, previous_bytes))
+        Ok(())
     }
 
     /// Refuses an increment with a TTL while some replica may be unable to read it.
@@ -177,6 +221,19 @@ impl Call<'_> {
             kv::Effect::Single(single) => Answer::Write(convert::written_to_pb(asked.keys.first(), single, info)),
             done => answer_of(asked, done, |_| info.clone()),
         })
+    }
+}
+
+/// Takes capacity for the valid writes from the node's budgets, under one lock. A write that finds none becomes an error.
+fn admit_valid(permit: &mut WritePermit, checked: &mut [Result<CheckedWrite, Error>]) {
+    let refusals = permit.admit_all(checked.iter().flatten().map(|valid| (&valid.write, valid.previous_bytes)));
+    if refusals.is_empty() {
+        return;
+    }
+
+    let mut valid: Vec<_> = checked.iter_mut().filter(|write| write.is_ok()).collect();
+    for (position, error) in refusals {
+        *valid[position] = Err(error);
     }
 }
 
