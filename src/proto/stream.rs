@@ -57,11 +57,14 @@ const GRPC: HeaderValue = HeaderValue::from_static("application/grpc");
 const FRAME_BYTES_MIN: usize = 32 << 10;
 
 /// Makes a gRPC response of messages, each in pieces. The response ends after the last message, or with the first
-/// error.
-pub fn response_of(messages: impl Stream<Item = Result<Vec<Bytes>, Status>> + Send + 'static) -> Response<Body> {
-    let frames = messages.flat_map(|message| {
+/// error. `copied` is as for [`frames_of`].
+pub fn response_of(
+    messages: impl Stream<Item = Result<Vec<Bytes>, Status>> + Send + 'static,
+    copied: impl Fn(Bytes) -> Bytes + Send + 'static,
+) -> Response<Body> {
+    let frames = messages.flat_map(move |message| {
         let frames = match message {
-            Ok(pieces) => frames_of(&pieces),
+            Ok(pieces) => frames_of(&pieces, &copied),
             Err(status) => vec![end(&status)],
         };
         stream::iter(frames)
@@ -73,9 +76,9 @@ pub fn response_of(messages: impl Stream<Item = Result<Vec<Bytes>, Status>> + Se
     response
 }
 
-/// The frames of one message, with its prefix.
+/// The frames of one message, with its prefix. Short pieces are copied, and each copy passes through `copied`, which can count it.
 #[must_use]
-pub fn frames_of(pieces: &[Bytes]) -> Vec<Frame<Bytes>> {
+pub fn frames_of(pieces: &[Bytes], copied: impl Fn(Bytes) -> Bytes) -> Vec<Frame<Bytes>> {
     let length = pieces.iter().map(Bytes::len).sum::<usize>();
     let length = u32::try_from(length).expect("a message is closed long before it has 4 GiB");
     let small: usize = pieces.iter().map(Bytes::len).filter(|length| *length < FRAME_BYTES_MIN).sum();
@@ -89,12 +92,12 @@ pub fn frames_of(pieces: &[Bytes]) -> Vec<Frame<Bytes>> {
             continue;
         }
         if !together.is_empty() {
-            frames.push(Frame::data(std::mem::take(&mut together).into()));
+            frames.push(Frame::data(copied(std::mem::take(&mut together).into())));
         }
         frames.push(Frame::data(piece.clone()));
     }
     if !together.is_empty() {
-        frames.push(Frame::data(together.into()));
+        frames.push(Frame::data(copied(together.into())));
     }
     frames
 }
@@ -276,7 +279,7 @@ mod tests {
             let replies: Vec<_> = sent.iter().map(|replies| Ok(written(replies))).collect();
             let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
             let got = runtime.block_on(async {
-                let body = response_of(stream::iter(replies)).into_body();
+                let body = response_of(stream::iter(replies), |copy| copy).into_body();
                 let mut answers = answers(cut(body, lengths).await, usize::MAX);
                 let mut got = Vec::new();
                 while let Some(message) = answers.next().await.unwrap() {
@@ -293,7 +296,7 @@ mod tests {
         let sent = page(3, 300_000);
         let Some(reply::Result::Scan(scan)) = &sent.result else { unreachable!() };
         let replies = stream::iter([Ok(written(std::slice::from_ref(&sent)))]);
-        let mut answers = answers(response_of(replies).into_body(), usize::MAX);
+        let mut answers = answers(response_of(replies, |copy| copy).into_body(), usize::MAX);
         let message = answers.next().await.unwrap().unwrap();
         let got = v1::Reply::decode(message.parts().next().unwrap().unwrap()).unwrap();
         assert_eq!(got, sent);
@@ -304,7 +307,7 @@ mod tests {
     #[tokio::test]
     async fn a_stream_ends_with_its_first_error() {
         let replies = [Ok(written(&[page(1, 1)])), Err(Status::aborted("why")), Ok(written(&[page(2, 1)]))];
-        let mut answers = answers(response_of(stream::iter(replies)).into_body(), usize::MAX);
+        let mut answers = answers(response_of(stream::iter(replies), |copy| copy).into_body(), usize::MAX);
         assert!(answers.next().await.unwrap().is_some());
         let error = answers.next().await.unwrap_err();
         assert_eq!((error.code(), error.message()), (Code::Aborted, "why"));
@@ -313,7 +316,7 @@ mod tests {
     #[tokio::test]
     async fn a_message_beyond_the_limit_is_refused_before_it_is_there() {
         let replies = stream::iter([Ok(written(&[page(1, 1_000)]))]);
-        let body = response_of(replies).into_body();
+        let body = response_of(replies, |copy| copy).into_body();
         let error = answers(body, 999).next().await.unwrap_err();
         assert_eq!(error.code(), Code::OutOfRange);
     }

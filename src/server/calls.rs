@@ -17,7 +17,7 @@ use super::{
         guests,
         http2_sizes::Http2Sizes,
         kv_methods::{self, Method},
-        listen::{Caller, Connection, Opened},
+        listen::{Caller, NewConnection, Opened},
         newcomers::Expired,
         rare::Rare,
         response::ResponseBody,
@@ -32,7 +32,7 @@ use super::{
 use futures_util::{StreamExt as _, TryFutureExt as _, stream};
 use hyper::{Request, Response, body::Incoming, server::conn::http2, service::service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
-use meridian_env::{self as env, net};
+use meridian_env as env;
 use meridian_node::Node;
 use meridian_proto::status_of;
 use meridian_proto::stream::CLUSTER_HEADER;
@@ -60,6 +60,8 @@ pub(super) const GIVEN_UP_MAX: usize = 16_384;
 /// How long a connection lasts after the node has told its client to leave. Some answers are streams that would never
 /// end.
 const LAST_ANSWERS_MAX: Duration = Duration::from_secs(1);
+/// The same for a connection that is only slow. Its large calls get the time to finish.
+const RENEWAL_MAX: Duration = Duration::from_secs(10);
 
 /// What the calls of all connections share.
 struct Services {
@@ -71,7 +73,7 @@ struct Services {
 /// Accepts connections until the node stops. Each connection is served by a task of its own, which ends with the
 /// connection, even if that is later.
 pub(crate) async fn serve(
-    connections: impl stream::Stream<Item = io::Result<Connection<net::Stream>>>,
+    connections: impl stream::Stream<Item = io::Result<NewConnection>>,
     kv: KvService,
     routes: Routes,
 ) {
@@ -99,11 +101,7 @@ pub(crate) async fn serve(
 }
 
 /// Serves one connection until the client leaves. If the node stops first, until the last answer is sent.
-async fn serve_connection(
-    connection: Connection<net::Stream>,
-    http: http2::Builder<CallTasks>,
-    services: Arc<Services>,
-) {
+async fn serve_connection(connection: NewConnection, http: http2::Builder<CallTasks>, services: Arc<Services>) {
     let kv = &services.kv;
     let lifecycle = kv.0.lifecycle.clone();
     let open = lifecycle.open();
@@ -175,6 +173,7 @@ pub(super) async fn until_closed<C: Future<Output = Result<(), E>>, E: Display>(
                 // Its place is needed now.
                 Expired::Displaced => None,
             },
+            () = flow.until_too_narrow() => Some(RENEWAL_MAX),
             fault = flow.until_stalled(|| node_of(process)) => {
                 tracing::warn!(?from, "a client {fault}, and holds memory that others need; its connection is closed");
                 None

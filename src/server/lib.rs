@@ -276,6 +276,12 @@ impl ServerHandle {
         self.process.running.load_full().map(|running| Arc::clone(running.responder.node()))
     }
 
+    /// The part of the node that answers requests, once the process is part of a cluster.
+    #[must_use]
+    pub fn responder(&self) -> Option<Responder> {
+        self.process.running.load_full().map(|running| running.responder.clone())
+    }
+
     /// Forms the cluster. If there is one already, the reply describes it.
     ///
     /// # Errors

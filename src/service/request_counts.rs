@@ -7,7 +7,10 @@ use meridian_base::{error::Reason, key::KeyspaceId};
 use meridian_env::Stripes;
 use meridian_proto::op::Answer;
 use parking_lot::Mutex;
-use std::collections::BTreeMap;
+use std::{
+    collections::BTreeMap,
+    sync::atomic::{AtomicU64, Ordering},
+};
 
 /// Stands for the requests that are not counted by keyspace, such as failures. No keyspace of users has this id.
 pub const NO_KEYSPACE: KeyspaceId = KeyspaceId(0);
@@ -59,31 +62,44 @@ impl Counts {
 
 /// The requests since the last look, by the id of their keyspace, and the failures by the kind of their error.
 #[derive(Debug, Default)]
-pub struct RequestCounts(Stripes<BTreeMap<u64, Counts>>, Mutex<BTreeMap<&'static str, u64>>);
+pub struct RequestCounts {
+    by_keyspace: Stripes<BTreeMap<u64, Counts>>,
+    failures_by_kind: Mutex<BTreeMap<&'static str, u64>>,
+    all_failures: AtomicU64,
+}
 
 impl RequestCounts {
     /// Counts requests to a keyspace.
     pub fn add(&self, keyspace: KeyspaceId, counts: Counts) {
         if counts != Counts::default() {
-            self.0.of_thread().entry(keyspace.0).or_default().add(counts);
+            self.by_keyspace.of_thread().entry(keyspace.0).or_default().add(counts);
         }
     }
 
     /// Counts a request that has failed.
     pub fn add_failure(&self, kind: &'static str) {
-        *self.1.lock().entry(kind).or_default() += 1;
+        *self.failures_by_kind.lock().entry(kind).or_default() += 1;
         self.add(NO_KEYSPACE, Counts { failures: 1, ..Counts::default() });
+        self.all_failures.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// The failures since the start. The reports for the console do not reset this.
+    pub fn all_failures(&self) -> u64 {
+        self.all_failures.load(Ordering::Relaxed)
     }
 
     /// The failures since the last call, by kind.
     pub fn take_failures(&self) -> BTreeMap<String, u64> {
-        std::mem::take(&mut *self.1.lock()).into_iter().map(|(kind, count)| (kind.to_owned(), count)).collect()
+        std::mem::take(&mut *self.failures_by_kind.lock())
+            .into_iter()
+            .map(|(kind, count)| (kind.to_owned(), count))
+            .collect()
     }
 
     /// The requests since the last call.
     pub fn take(&self) -> BTreeMap<u64, Counts> {
         let mut all = BTreeMap::<u64, Counts>::new();
-        for (keyspace, counts) in self.0.each().flat_map(|mut stripe| std::mem::take(&mut *stripe)) {
+        for (keyspace, counts) in self.by_keyspace.each().flat_map(|mut stripe| std::mem::take(&mut *stripe)) {
             all.entry(keyspace).or_default().add(counts);
         }
         all

@@ -418,7 +418,7 @@ impl Service for ForwardedRequests {
                     reply.send(responder.node().response_budget().count(answer.into()));
                 });
             }
-            Ok(_) => tracing::error!(%from, "a request was passed on without its partition; dropped"),
+            Ok(_) => tracing::error!(%from, "a forwarded request names no partition; it is ignored"),
             Err(error) => tracing::error!(%from, %error, "an unreadable request was passed on; dropped"),
         }
     }
@@ -440,7 +440,7 @@ impl Service for ForwardedBundles {
             })
         };
         let Some(mut requests) = requests.collect::<Result<Vec<_>, _>>().ok().filter(is_bundle) else {
-            return tracing::error!(%from, "an unreadable bundle of requests was passed on; dropped");
+            return tracing::error!(%from, "forwarded requests cannot be decoded; they are ignored");
         };
         env::spawn(async move {
             let mut items = Items::default();

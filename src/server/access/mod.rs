@@ -8,7 +8,7 @@
 //! 2. Methods that read or write rows pass each request to [`Process::check_rows`], which compares its keys with the
 //!    grants of the sender.
 //! 3. Methods about a keyspace call [`Process::check_admin`] or [`Process::check_sees`].
-//! 4. When an answer with rows is ready, [`Process::check_still`] looks whether the sender has lost a right meanwhile.
+//! 4. When an answer with rows is ready, its [`outlet`] looks whether the sender has lost a right meanwhile.
 //!
 //! A request can wait for long, above all one that watches rows. So step 4 comes after the rows were read. The cluster
 //! acknowledges a change of a user when the nodes have it in their maps. Rows that are written later are therefore read
@@ -29,6 +29,7 @@ mod etcd;
 pub(crate) mod etcd_ports;
 pub(crate) mod needs;
 pub(crate) mod openness;
+pub(crate) mod outlet;
 
 use super::{
     Process,
@@ -349,27 +350,6 @@ impl Process {
             Some(running) => rights_on(running.responder.node(), proof),
             None => (Rights::Unknown, Validity::default()),
         }
-    }
-
-    /// Checks that the sender still has all rights that they had when their request was checked. Called for each answer
-    /// with rows, after they were read on `node` or on another one.
-    ///
-    /// # Errors
-    /// `UNAUTHENTICATED`. If the sender has only lost some rights, an error after which the client sends its request
-    /// again. It is then checked against the new rights. A write may have been applied.
-    pub(super) fn check_still(&self, node: &Node, sender: &Sender, is_write: bool) -> Result<(), Error> {
-        if sender.is_current(node) {
-            return Ok(());
-        }
-        let error = match rights_on(node, &sender.proof).0 {
-            Rights::Refused(error) => self.refuse(sender, *error, false),
-            now if now.include(&sender.rights) => return Ok(()),
-            _ => {
-                let reason = if is_write { Reason::OutcomeUnknown } else { Reason::Unreachable };
-                Error::new(reason, "the rights of this user have changed since the request came: send it again")
-            }
-        };
-        Err(Error { outcome: is_write.then_some(Outcome::Unknown), ..error })
     }
 
     /// Checks that the sender may execute a request for rows. `is_routed`: the request names its partition.

@@ -308,6 +308,11 @@ impl AdminService {
         let deadline = Instant::now() + DRIVER_DEADLINE;
         let merge = async {
             let node = self.node()?;
+            // The errors of the merge would tell a foreign partition from a missing one. An absorbed one is missing, too.
+            let (id, with) = (PartitionId(request.partition), PartitionId(request.with));
+            if request.with != 0 && self.0.changes.merged(&node.routing().map(), id, with).is_none() {
+                self.0.check_partition(&sender, request.with, Right::Read)?;
+            }
             reshape::merge(&node, &self.0.changes, request, deadline).await
         };
         self.0.change(&sender, &keyspace, &what, Ending::by(deadline), merge).await

@@ -77,7 +77,7 @@ impl Process {
             previous: Some(id),
             ephemeral: true,
         };
-        tracing::warn!(node = %id, address = known.address, "it is given up: the next process at its address replaces it");
+        tracing::warn!(node = %id, address = known.address, "a node is given up: the next process at its address replaces it");
         node.driver().execute(&Command::RegisterNode(process), Instant::now() + DRIVER_DEADLINE).await?;
         reply.changed = !known.ephemeral;
         Ok(reply)

@@ -225,8 +225,7 @@ impl Asked<'_> {
     /// Reads rows like a client.
     async fn read(&self, mut op: Op) -> Result<Found, Error> {
         let kv = KvService(Arc::clone(self.process));
-        let answered = Box::pin(kv.answer(self.sender, Instant::now() + DEADLINE, &mut op)).await;
-        answered.map_err(|status| error_of(&status))
+        Ok(Box::pin(kv.answer(self.sender, Instant::now() + DEADLINE, &mut op)).await?.into_inner())
     }
 
     async fn get(&self) -> Result<Value, Error> {

@@ -193,9 +193,9 @@ impl Console {
                     Refusal::new(StatusCode::BAD_REQUEST, format!("the body of a call is JSON: {error}"))
                 })?;
                 let answer = calls::answer(&self.process, &sender, &path["/call/".len()..], &arguments).await;
-                // The user may have lost the right while the rows were read.
-                self.process.check_still(self.process.running()?.responder.node(), &sender, false)?;
-                Ok(json_response(&answer?))
+                let running = self.process.running()?;
+                let answer = self.process.outlet(&sender).pass(running.responder.node(), Ok(answer?), false)?;
+                Ok(response_of_json(answer.encode(&self.process, |value| value.to_string().into()).into_inner()))
             }
             (_, "/session" | "/session/end" | "/events") => {
                 Err(Refusal::new(StatusCode::METHOD_NOT_ALLOWED, format!("{path} does not take {}", head.method)))
@@ -278,7 +278,11 @@ fn needs_login(message: &str) -> Refusal {
 }
 
 fn json_response(value: &Value) -> Response<Body> {
-    let mut response = Response::new(Body::from(value.to_string()));
+    response_of_json(value.to_string().into())
+}
+
+fn response_of_json(text: bytes::Bytes) -> Response<Body> {
+    let mut response = Response::new(Body::from(text));
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
     response
 }

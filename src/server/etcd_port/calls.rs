@@ -132,7 +132,10 @@ impl Admitted {
             let writes = u64::from(is_write);
             running.responder.request_counts().add(store.id, Counts { reads: 1 - writes, writes, ..Counts::default() });
         }
-        self.check_still(sender, is_write)?;
+
+        let checked = self.process.outlet(sender).check_rights(&etcd.node, is_write);
+        // Clients send a write again after other errors.
+        checked.map_err(|error| if is_write { Fault::TIMED_OUT } else { rights::refusal(sender, error) })?;
         Ok(reply)
     }
 
@@ -147,13 +150,6 @@ impl Admitted {
             return Err(STORE_CHANGED);
         }
         Ok(Some(now))
-    }
-
-    /// Checks that the sender has lost no right since its request was checked.
-    fn check_still(&self, sender: &Sender, is_write: bool) -> Result<(), Fault> {
-        let checked = self.process.check_still(&self.etcd.node, sender, is_write);
-        // Clients send a write again after other errors.
-        checked.map_err(|error| if is_write { Fault::TIMED_OUT } else { rights::refusal(sender, error) })
     }
 }
 

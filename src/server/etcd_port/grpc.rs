@@ -40,9 +40,11 @@ pub(super) async fn answer(
             let uri = head.uri.clone();
             let requests = message::read_all(body, bytes_max, has_gzip, flow).map_err(unreadable);
             let requests = requests.map(move |request| with_few_items(uri.path(), request?, items_max)).boxed();
+            let process = Arc::clone(&call.process);
             let replies =
                 Box::pin(dispatch::stream(call, requests)).await?.map_ok(|reply| vec![reply]).map_err(status_of);
-            return Ok(stream::response_of(replies).map(|body| ResponseBody::Stream(body, None)));
+            return Ok(stream::response_of(replies, move |copy| process.count_answer(copy))
+                .map(|body| ResponseBody::Stream(body, None)));
         }
         let message = match has_gzip {
             true => Box::pin(timeout(call.patience, read_gzip(body, bytes_max, flow))).await,

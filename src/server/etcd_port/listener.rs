@@ -16,7 +16,7 @@ use crate::{
         accept::Acceptor,
         counted_body::CountedBody,
         http2_sizes::Http2Sizes,
-        listen::{self, Caller, Connection, KillSwitch},
+        listen::{self, Caller, KillSwitch, NewConnection},
         response::ResponseBody,
     },
     process::lifecycle::Stage,
@@ -81,7 +81,7 @@ pub(crate) async fn serve(process: Arc<Process>, listener: net::Listener, port: 
 }
 
 async fn serve_connection(
-    connection: Connection<net::Stream>,
+    connection: NewConnection,
     http: auto::Builder<TokioExecutor>,
     port: EtcdPort,
     process: Arc<Process>,

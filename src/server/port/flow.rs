@@ -14,12 +14,15 @@ use std::{
     pin::Pin,
     sync::{
         Arc, OnceLock, Weak,
-        atomic::{AtomicUsize, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
     },
     task::{Context, Poll, ready},
     time::Duration,
 };
-use tokio::time::{Instant, Sleep, sleep};
+use tokio::{
+    sync::Notify,
+    time::{Instant, Sleep, sleep},
+};
 
 /// Shorter messages reserve nothing, and so never wait.
 const RESERVED_BYTES_MIN: usize = 16 << 10;
@@ -41,6 +44,8 @@ const BURST_PAUSE: Duration = Duration::from_millis(1);
 const NARROW_SOCKET_BYTES: usize = 64 << 10;
 /// A buffer whose size was set no longer grows by itself. `net.core.rmem_max` limits this one.
 const WIDE_SOCKET_BYTES: usize = 4 << 20;
+/// A connection whose buffer the kernel keeps below that size is renewed when it has received this much more.
+const CAPPED_BYTES_MAX: usize = 8 << 20;
 /// For how long the buffer stays narrow after a wait.
 const NARROW_FOR: Duration = Duration::from_secs(30);
 
@@ -57,6 +62,8 @@ pub(crate) struct Flow {
     written_bytes: AtomicUsize,
     requests: StreamHolds,
     pub(super) answers: StreamHolds,
+    is_stalled: AtomicBool,
+    needs_renewal: Notify,
 }
 
 /// The memory of a large message that has begun to arrive.
@@ -149,11 +156,18 @@ impl Flow {
 
         let sending = until_still(&self.requests, &self.read_bytes, requests, || requests.budget().until_exhausted());
         let reading = until_still(&self.answers, &self.written_bytes, requests, || answers.until_exhausted());
-        tokio::select! {
+        let fault = tokio::select! {
             biased;
             () = sending => "has stopped in the middle of a request",
             () = reading => "reads no answers",
-        }
+        };
+        self.is_stalled.store(true, Relaxed);
+        fault
+    }
+
+    /// Ends when the client should make a new connection, because the kernel no longer tunes the buffer of this one.
+    pub(crate) async fn until_too_narrow(&self) {
+        self.needs_renewal.notified().await;
     }
 }
 
@@ -190,6 +204,8 @@ pub(super) struct Valve {
     pause: Option<Pin<Box<Sleep>>>,
     /// When the connection last waited for memory, while its receive buffer is narrow.
     waited_at: Option<Instant>,
+    /// The bytes that were read since the kernel has refused to widen the buffer.
+    capped_bytes: Option<usize>,
 }
 
 impl Valve {
@@ -224,13 +240,30 @@ impl Valve {
     #[inline]
     pub(super) fn socket_bytes(&mut self) -> Option<usize> {
         if self.flow.waits_for_memory() {
+            self.capped_bytes = None;
             return self.waited_at.replace(Instant::now()).is_none().then_some(NARROW_SOCKET_BYTES);
         }
         self.waited_at.take_if(|at| at.elapsed() >= NARROW_FOR).map(|_| WIDE_SOCKET_BYTES)
     }
 
+    /// Notes the size that the kernel has given the buffer.
+    pub(super) fn note_socket_bytes(&mut self, granted: usize) {
+        self.capped_bytes = (self.waited_at.is_none() && granted < WIDE_SOCKET_BYTES).then_some(0);
+    }
+
+    /// Whether the connection is closed because its client is frozen.
+    pub(super) fn is_stalled(&self) -> bool {
+        self.flow.is_stalled.load(Relaxed)
+    }
+
     #[inline]
     pub(super) fn count_read(&mut self, bytes: usize) {
+        if let Some(capped) = &mut self.capped_bytes {
+            *capped += bytes;
+            if *capped >= CAPPED_BYTES_MAX {
+                self.flow.needs_renewal.notify_one();
+            }
+        }
         self.burst_bytes += bytes;
         self.flow.read_bytes.fetch_add(bytes, Relaxed);
     }
@@ -275,5 +308,17 @@ mod tests {
 
         sleep(NARROW_FOR).await;
         assert_eq!([valve.socket_bytes(), valve.socket_bytes()], [Some(WIDE_SOCKET_BYTES), None]);
+    }
+
+    #[test]
+    fn a_connection_is_renewed_if_it_sends_bulk_data_through_a_capped_buffer() {
+        for (granted, read, is_renewed) in
+            [(416 << 10, 9 << 20, true), (416 << 10, 1 << 20, false), (8 << 20, 9 << 20, false)]
+        {
+            let mut valve = Valve::default();
+            valve.note_socket_bytes(granted);
+            valve.count_read(read);
+            assert_eq!(valve.flow.until_too_narrow().now_or_never().is_some(), is_renewed, "{granted}, {read}");
+        }
     }
 }

@@ -67,7 +67,7 @@ impl KillSwitch {
 pub(crate) fn incoming(
     acceptor: Acceptor,
     switch: KillSwitch,
-) -> impl stream::Stream<Item = io::Result<Connection<net::Stream>>> {
+) -> impl stream::Stream<Item = io::Result<NewConnection>> {
     let accepted = stream::unfold(acceptor, |acceptor| async move { Some((acceptor.accept().await, acceptor)) });
     accepted.map(move |(stream, guests_max)| {
         stream.set_nodelay(true)?;
@@ -78,15 +78,7 @@ pub(crate) fn incoming(
                 std::future::pending::<()>().await;
             }
         });
-        Ok(Connection {
-            stream: CoalescedStream::new(stream),
-            killed,
-            dead: false,
-            newcomer: None,
-            guests_max,
-            valve: Valve::default(),
-            filter: None,
-        })
+        Ok(NewConnection { stream, killed, guests_max })
     })
 }
 
@@ -106,23 +98,29 @@ pub(crate) enum Opened {
     /// Another node sends frames.
     Frames(Stream),
     /// A client makes gRPC calls.
-    Calls(Connection<Stream>, Caller),
+    Calls(Connection, Caller),
 }
 
-/// A connection that a [`KillSwitch`] can end.
-pub(crate) struct Connection<S> {
-    stream: CoalescedStream<S>,
+/// A connection before its handshake.
+pub(crate) struct NewConnection {
+    stream: net::Stream,
+    killed: Rare<'static, ()>,
+    /// If it is a guest: how many guests there may be.
+    guests_max: Option<usize>,
+}
+
+/// The connection of a client. A [`KillSwitch`] can end it.
+pub(crate) struct Connection {
+    stream: CoalescedStream<Stream>,
     killed: Rare<'static, ()>,
     dead: bool,
     /// Limits what is read. `None`: there is no limit.
     newcomer: Option<Arc<Newcomer>>,
-    /// If it is a guest: how many guests there may be.
-    guests_max: Option<usize>,
     valve: Valve,
     filter: Option<Box<AuthorityFilter>>,
 }
 
-impl Connection<net::Stream> {
+impl NewConnection {
     /// Gives the connection a place among the newcomers.
     pub(crate) fn admit(&self, newcomers: &Newcomers) -> Arc<Newcomer> {
         self.guests_max.map_or_else(|| newcomers.admit(), |places| newcomers.admit_guest(places))
@@ -167,7 +165,7 @@ impl Connection<net::Stream> {
         mut self,
         security: &Security,
         newcomer: Arc<Newcomer>,
-    ) -> Option<(Connection<Stream>, Caller, Option<Vec<u8>>, Option<String>)> {
+    ) -> Option<(Connection, Caller, Option<Vec<u8>>, Option<String>)> {
         let first = self.first_byte().await?;
         let from = self.peer();
         let (stream, calls) = self.unwrap_for(newcomer);
@@ -199,32 +197,32 @@ impl Connection<net::Stream> {
     }
 
     /// The socket, and a function that makes it a client's connection again after the handshake.
-    fn unwrap_for(self, newcomer: Arc<Newcomer>) -> (net::Stream, impl FnOnce(Stream) -> Connection<Stream>) {
-        let Self { stream, killed, dead, guests_max, .. } = self;
+    fn unwrap_for(self, newcomer: Arc<Newcomer>) -> (net::Stream, impl FnOnce(Stream) -> Connection) {
+        let Self { stream, killed, .. } = self;
         let valve = Valve::of(&newcomer);
         let newcomer = Some(newcomer);
         let wrap = move |stream: Stream| {
             sockets::prepare_for_client(stream.socket());
             let stream = CoalescedStream::new(stream);
-            Connection { stream, killed, dead, newcomer, guests_max, valve, filter: Some(Box::default()) }
+            Connection { stream, killed, dead: false, newcomer, valve, filter: Some(Box::default()) }
         };
-        (stream.into_inner(), wrap)
+        (stream, wrap)
     }
 
     /// The address of the other end.
     pub(crate) fn peer(&self) -> Option<SocketAddr> {
-        self.stream.get_ref().peer_addr().ok()
+        self.stream.peer_addr().ok()
     }
 
     /// The first byte that the client sends. It is not consumed. `None`: the connection ended.
     async fn first_byte(&mut self) -> Option<u8> {
         let mut byte = [0];
-        let peeked = self.stream.get_ref().peek(&mut byte).await;
+        let peeked = self.stream.peek(&mut byte).await;
         peeked.is_ok_and(|count| count > 0).then_some(byte[0])
     }
 }
 
-impl Connection<Stream> {
+impl Connection {
     /// The memory that it holds. `node` is `None` until the process has joined a cluster.
     pub(crate) fn flow(&self, node: Option<Arc<Node>>) -> Arc<Flow> {
         self.valve.flow(node)
@@ -234,9 +232,7 @@ impl Connection<Stream> {
     pub(crate) fn certificate(&self) -> Option<&[u8]> {
         self.stream.get_ref().peer_certificate()
     }
-}
 
-impl<S> Connection<S> {
     fn check(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
         if !self.dead && Pin::new(&mut self.killed).poll(cx).is_ready() {
             self.dead = true;
@@ -245,14 +241,29 @@ impl<S> Connection<S> {
     }
 }
 
-impl AsyncRead for Connection<Stream> {
+impl Drop for Connection {
+    /// After a normal close, the kernel would keep the unsent bytes of a frozen client for minutes.
+    fn drop(&mut self) {
+        if self.valve.is_stalled()
+            && let net::Stream::Tcp(socket) = self.stream.get_ref().socket()
+        {
+            let _only_saves_memory = socket2::SockRef::from(socket).set_linger(Some(Duration::ZERO));
+        }
+    }
+}
+
+impl AsyncRead for Connection {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         self.check(cx)?;
         let this = &mut *self;
         if let Some(bytes) = this.valve.socket_bytes()
             && let net::Stream::Tcp(socket) = this.stream.get_ref().socket()
         {
-            let _only_saves_memory = socket2::SockRef::from(socket).set_recv_buffer_size(bytes);
+            let socket = socket2::SockRef::from(socket);
+            // Without the option, the buffer keeps its size.
+            if let Ok(granted) = socket.set_recv_buffer_size(bytes).and_then(|()| socket.recv_buffer_size()) {
+                this.valve.note_socket_bytes(granted);
+            }
         }
 
         // Bytes count at the socket, because the filter drops some.
@@ -280,7 +291,7 @@ impl AsyncRead for Connection<Stream> {
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Connection<S> {
+impl AsyncWrite for Connection {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         self.check(cx)?;
         Pin::new(&mut self.stream).poll_write(cx, bytes).map_ok(|bytes| self.valve.count_written(bytes))

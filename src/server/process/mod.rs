@@ -249,13 +249,6 @@ impl Process {
         }
     }
 
-    /// Counts a request of a client that has failed, for the console.
-    pub(crate) fn count_failure(&self, kind: &'static str) {
-        if let Some(running) = &*self.running.load() {
-            running.responder.request_counts().add_failure(kind);
-        }
-    }
-
     pub(super) fn not_running(&self) -> Error {
         if self.lifecycle.is(Stage::HandingOver) || self.lifecycle.is(Stage::Closing) {
             return meridian_service::stopping();
@@ -450,7 +443,7 @@ impl Process {
             let save =
                 move || process.data.as_ref().map_or(Ok(()), |data| data.save_starts_seen(&process.starts.latest()));
             if let Ok(Err(error)) = tokio::task::spawn_blocking(save).await {
-                tracing::warn!(%error, "the starts of other nodes were not kept");
+                tracing::warn!(%error, "the record of other nodes' starts could not be saved");
             }
         }
     }

@@ -91,7 +91,7 @@ impl Names {
         let Some((folder, files)) = &self.place else { return };
         let bytes = serde_json::to_vec_pretty(known).expect("names are plain data");
         if let Err(error) = files.replace_unsynced(&folder.path.join(NAMES_FILE), &folder.reserve, &bytes) {
-            tracing::warn!(%error, file = NAMES_FILE, "the names of nodes cannot be kept");
+            tracing::warn!(%error, file = NAMES_FILE, "the names of nodes could not be saved");
         }
     }
 }

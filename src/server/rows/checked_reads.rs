@@ -3,10 +3,10 @@
 //! Invariant: a read waits only for the voters of its own partition.
 
 use super::{
-    job::{Job, Way, partition_of, read_at_once},
+    job::{Job, Way, partition_of},
     outbox::Ticket,
 };
-use crate::{Process, Responder};
+use crate::{Process, Responder, access::outlet::QuickAnswers};
 use futures_util::future::join_all;
 use meridian_base::key::PartitionId;
 use meridian_kv::PREFETCH_ROWS_MAX;
@@ -26,7 +26,7 @@ type UncheckedJobs = BTreeMap<PartitionId, IndexedJobs>;
 /// The answers to some jobs of one pipeline.
 struct UnsentAnswers {
     ticket: Ticket,
-    bytes: Vec<u8>,
+    answers: QuickAnswers,
 }
 
 /// What the jobs of one collection share.
@@ -95,13 +95,16 @@ impl CheckedReads {
     }
 
     fn read(&self, mut job: Job, check: Option<&SharedCheck>, unsent: &mut Option<UnsentAnswers>) {
-        self.send(unsent.take_if(|open| !open.ticket.is_beside(&job.ticket) || open.bytes.len() >= UNSENT_BYTES_MAX));
+        self.send(
+            unsent.take_if(|open| !open.ticket.is_beside(&job.ticket) || open.answers.bytes() >= UNSENT_BYTES_MAX),
+        );
 
         if job.ticket.budget(self.responder.node()).has_room() {
-            let open =
-                unsent.get_or_insert_with(|| UnsentAnswers { ticket: job.ticket.empty_beside(), bytes: Vec::new() });
-            let answered =
-                read_at_once(&self.responder, &job.sender, &mut job.requests, job.began, check, &mut open.bytes);
+            let open = unsent.get_or_insert_with(|| UnsentAnswers {
+                ticket: job.ticket.empty_beside(),
+                answers: QuickAnswers::default(),
+            });
+            let answered = open.answers.read(&self.responder, &job.sender, &mut job.requests, job.began, check);
             open.ticket.take_from(&mut job.ticket, answered);
         }
         if !job.requests.is_empty() {
@@ -109,11 +112,9 @@ impl CheckedReads {
         }
     }
 
-    fn send(&self, answers: Option<UnsentAnswers>) {
-        let Some(UnsentAnswers { mut ticket, bytes }) = answers.filter(|answers| !answers.bytes.is_empty()) else {
-            return;
-        };
-        let counted = ticket.budget(self.responder.node()).count(bytes.into());
-        ticket.send(vec![counted], ticket.unanswered());
+    fn send(&self, unsent: Option<UnsentAnswers>) {
+        if let Some(UnsentAnswers { mut ticket, answers }) = unsent.filter(|unsent| unsent.answers.bytes() > 0) {
+            ticket.send(answers.into_piece(ticket.budget(self.responder.node())), ticket.unanswered());
+        }
     }
 }

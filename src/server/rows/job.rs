@@ -4,22 +4,17 @@ use super::{
     outbox::{REPLY_BYTES_MAX, Ticket},
     unrouted::{UnroutedReads, is_plain_read, reads_at_once},
 };
-use crate::{Process, Responder, access::Sender};
+use crate::{
+    Process,
+    access::{Sender, outlet::Replies},
+};
 use futures_util::{FutureExt as _, StreamExt as _, stream::FuturesUnordered};
-use meridian_base::{
-    error::Error,
-    key::{NodeId, PartitionId},
-};
+use meridian_base::key::{NodeId, PartitionId};
 use meridian_node::ReceivedRequest;
-use meridian_proto::{
-    batch::Items,
-    op::{self, Answer, Op},
-};
+use meridian_proto::op::{self, Op};
 use meridian_service::{
     SharedCheck,
     executor::{Terms, is_write},
-    forwarding::reply_of,
-    request_counts::is_redirection,
 };
 use meridian_telemetry::traces::Span;
 use std::sync::Arc;
@@ -61,48 +56,42 @@ impl Job {
     pub(super) async fn answer_watch(mut self, process: Arc<Process>, pass_to: Option<NodeId>) {
         let request = Box::new(std::mem::take(&mut self.requests).remove(0));
         let id = request.id;
+        let outlet = process.outlet(&self.sender);
         let reply = match process.admit(request.op.as_ref(), request.route.is_some() && pass_to.is_none()) {
             Ok(running) => {
                 let reply = match pass_to {
                     None => running.responder.reply_to_watch(request).await,
                     Some(node) => running.responder.pass_on(node, *request).await,
                 };
-                let checked = process.check_still(running.responder.node(), &self.sender, false);
-                checked.map_or_else(|error| reply_of(id, Err(error)), |()| reply)
+                outlet.pass_reply(running.responder.node(), reply, false)
             }
-            Err(error) => reply_of(id, Err(error)),
+            Err(error) => outlet.refuse(id, error),
         };
-        let mut items = Items::default();
-        items.push(reply);
-        send(&process, &mut self.ticket, items, 1);
+        self.ticket.send_one(&process, reply);
     }
 
     /// Answers requests that name their partition: in one message, or in several if their rows are large.
     async fn answer_here(mut self, process: Arc<Process>, check: Option<Arc<SharedCheck>>) {
         let has_plain_pages = self.ask_for_packed();
         let is_write = is_write(self.requests[0].op.as_ref());
+        let outlet = process.outlet(&self.sender);
         loop {
-            let mut items = Items::new(has_plain_pages);
+            let mut replies = Replies::new(has_plain_pages);
             match process.admit(self.requests[0].op.as_ref(), true) {
                 Ok(running) => {
                     let responder = &running.responder;
-                    // One check for all of them: they are executed before the first reply comes.
-                    let mut checked = None;
-                    let out = |reply: op::Reply| {
-                        let checked = checked
-                            .get_or_insert_with(|| process.check_still(responder.node(), &self.sender, is_write));
-                        items.push(final_reply(&process, reply, checked));
-                    };
+                    let out = |reply| replies.push(outlet.pass_reply(responder.node(), reply, is_write));
                     let time = self.began..responder.deadline_of(&self.requests, self.began);
                     let terms = Terms { check: check.as_deref(), budget: Some(self.ticket.budget(responder.node())) };
                     responder.reply_together(&mut self.requests, time, terms, out).await;
                 }
                 Err(error) => {
-                    self.requests.drain(..).for_each(|request| items.push(reply_of(request.id, Err(error.clone()))))
+                    self.requests.drain(..).for_each(|request| replies.push(outlet.refuse(request.id, error.clone())))
                 }
             }
+
             let answered = self.ticket.unanswered() - self.requests.len();
-            send(&process, &mut self.ticket, items, answered);
+            self.ticket.send_replies(&process, replies, answered);
             if self.requests.is_empty() || self.ticket.has_client_left() {
                 return;
             }
@@ -114,33 +103,33 @@ impl Job {
     async fn answer_each(mut self, process: Arc<Process>, pass_to: Option<NodeId>) {
         let has_plain_pages = self.ask_for_packed();
         let reads = UnroutedReads::new(self.ticket.share(), pass_to, self.began);
+        let outlet = process.outlet(&self.sender);
         let reply_to = async |request: op::Request| {
-            let id = request.id;
             let is_write = is_write(request.op.as_ref());
             // A node that stops keeps the clients that need it to reach other nodes.
             let running = match process.admit(request.op.as_ref(), false) {
                 Ok(running) => running,
-                Err(error) => return reply_of(id, Err(error)),
+                Err(error) => return outlet.refuse(request.id, error),
             };
 
             let reply = reads.reply(&running.responder, request).await;
-            final_reply(&process, reply, &process.check_still(running.responder.node(), &self.sender, is_write))
+            outlet.pass_reply(running.responder.node(), reply, is_write)
         };
 
         let at_once = if self.requests.iter().all(is_plain_read) { reads_at_once(&process) } else { usize::MAX };
         let mut unbegun = self.requests.into_iter();
         let mut pending: FuturesUnordered<_> = unbegun.by_ref().take(at_once).map(&reply_to).collect();
         while let Some(first) = pending.next().await {
-            let mut items = Items::new(has_plain_pages);
-            items.push(first);
-            while items.bytes() < REPLY_BYTES_MAX
+            let mut replies = Replies::new(has_plain_pages);
+            replies.push(first);
+            while replies.bytes() < REPLY_BYTES_MAX
                 && let Some(Some(reply)) = pending.next().now_or_never()
             {
-                items.push(reply);
+                replies.push(reply);
             }
             let answered = self.ticket.unanswered() - pending.len() - unbegun.len();
             pending.extend(unbegun.by_ref().take(answered).map(&reply_to));
-            send(&process, &mut self.ticket, items, answered);
+            self.ticket.send_replies(&process, replies, answered);
             if self.ticket.has_client_left() {
                 return;
             }
@@ -162,47 +151,6 @@ impl Job {
         }
         has_changed
     }
-}
-
-/// Sends the answers to this many requests. Their bytes count as memory in use until they have left.
-pub(super) fn send(process: &Process, ticket: &mut Ticket, items: Items, requests: usize) {
-    let pieces = match &*process.running.load() {
-        Some(running) => items.finish(|written| ticket.budget(running.responder.node()).count(written)),
-        None => items.finish(|written| written),
-    };
-    ticket.send(pieces, requests);
-}
-
-/// Counts a failure. Replaces any other reply if its sender has lost a right meanwhile, as `checked` says.
-#[inline]
-pub(super) fn final_reply(process: &Process, reply: op::Reply, checked: &Result<(), Error>) -> op::Reply {
-    match (&reply.result, checked) {
-        (Some(Answer::Error(error)), _) if !is_redirection(Error::from(error.clone()).reason) => {
-            process.count_failure(Error::from(error.clone()).kind().as_str())
-        }
-        (Some(Answer::Error(_)), _) | (_, Ok(())) => {}
-        (_, Err(error)) => return reply_of(reply.id, Err(error.clone())),
-    }
-    reply
-}
-
-/// As [`Responder::read_at_once`], and removes the answered requests. Answers none if rights have changed meanwhile.
-pub(super) fn read_at_once(
-    responder: &Responder,
-    sender: &Sender,
-    requests: &mut Vec<op::Request>,
-    began: Instant,
-    check: Option<&SharedCheck>,
-    out: &mut Vec<u8>,
-) -> usize {
-    let start = out.len();
-    let answered = responder.read_at_once(requests, began, check, out);
-    if !sender.is_current(responder.node()) {
-        out.truncate(start);
-        return 0;
-    }
-    requests.drain(..answered);
-    answered
 }
 
 pub(super) fn partition_of(job: &Job) -> PartitionId {

@@ -8,7 +8,10 @@
 use super::{heartbeats::Heartbeats, inbox::Inbox, pipeline::Pipeline, row_watch, shared_waits::SharedWaits};
 use crate::{
     Process,
-    access::Sender,
+    access::{
+        Sender,
+        outlet::{Outgoing, Permitted},
+    },
     port::{
         flow::Flow,
         item_counts::{self, OWN_API},
@@ -16,6 +19,7 @@ use crate::{
         message,
         response::{self, ResponseBody},
     },
+    process::Running,
     quotas,
 };
 use bytes::Bytes;
@@ -68,46 +72,43 @@ impl KvService {
         })?;
         let batch_items_max = self.0.limits.batch_items_max;
         item_counts::check_call(&OWN_API, path, &message, item_counts::row_items_max(batch_items_max))
-            .map_err(|excess| status_of(&too_many_items(excess, batch_items_max)))?;
+            .map_err(|excess| status_of(&self.0.outlet(&sender).fail(too_many_items(excess, batch_items_max))))?;
 
         // The default of the node does not include the time in which a slow client sends its message.
         let deadline = if asked.is_some() { end } else { Instant::now() + patience(None, self.0.deadline_default) };
         let damaged = |error: DecodeError| damaged(path, error);
+        let told = |error: Error| status_of(&error);
         // All but plain operations are boxed, so that the future of a put or a get stays small.
         let streamed = match method {
             Method::Op(name, decode) => {
                 let op = &mut decode(message).map_err(damaged)?;
                 let is_plain_scan = if let Op::Scan(scan) = op { !ask_for_packed(scan) } else { false };
-                match self.answer(&sender, deadline, op).await? {
-                    Answer::Scan(page) if page.packed_rows.len() > COPIED_PAGE_BYTES_MAX => {
-                        stream::response_of(future::ready(Ok(pieces(page, !is_plain_scan))).into_stream())
-                    }
-                    Answer::Scan(mut page) if is_plain_scan => {
-                        let rows = std::mem::take(&mut page.packed_rows);
-                        return Ok(response::of_message(self.count_bytes(frame::framed_after(&rows, &page))));
-                    }
-                    answer => return Ok(response::of_message(self.count_bytes(answer.to_response(name)))),
+                let answer = self.answer(&sender, deadline, op).await.map_err(told)?;
+                if !matches!(&*answer, Answer::Scan(page) if page.packed_rows.len() > COPIED_PAGE_BYTES_MAX) {
+                    return Ok(self.respond(answer, |answer| message_of(answer, name, is_plain_scan)));
                 }
+
+                let page = answer.encode_page(|answer| match answer {
+                    Answer::Scan(page) => pieces(page, !is_plain_scan),
+                    _ => unreachable!("it was just seen to be a page"),
+                });
+                self.stream_of(future::ready(Ok(page)).into_stream())
             }
             Method::Lease => {
                 let request = v1::LeaseRequest::decode(message).map_err(damaged)?;
-                let reply =
-                    Box::pin(self.lease(&sender, deadline, request)).await.map_err(|error| status_of(&error))?;
-                return Ok(response::of_message(frame::framed(&reply)));
+                let reply = Box::pin(self.lease(&sender, deadline, request)).await.map_err(told)?;
+                return Ok(self.respond(reply, |reply| frame::framed(&reply)));
             }
             Method::ScanStream => {
                 let mut scan = v1::ScanRequest::decode(message).map_err(damaged)?;
                 let is_packed = ask_for_packed(&mut scan);
-                let pages = self.every_page(sender, deadline, scan)?;
-                stream::response_of(pages.map(move |page| page.map(|page| pieces(page, is_packed))))
+                let pages = self.every_page(sender, deadline, scan).map_err(told)?;
+                self.stream_of(pages.map_ok(move |page| page.encode_page(|page| pieces(page, is_packed))))
             }
             Method::WatchRows => {
                 let request = v1::WatchRowsRequest::decode(message).map_err(damaged)?;
-                let replies = Box::pin(row_watch::watch_rows(Arc::clone(&self.0), sender, request)).await?;
-                let service = self.clone();
-                stream::response_of(
-                    replies.map_ok(move |reply| vec![service.count_bytes(reply.encode_to_vec().into())]),
-                )
+                let replies = Box::pin(row_watch::watch_rows(Arc::clone(&self.0), sender, request));
+                self.stream_of(replies.await.map_err(told)?)
             }
         };
         Ok(self.0.lifecycle.end_when_closing(path, streamed).map(|body| ResponseBody::Stream(body, None)))
@@ -133,29 +134,30 @@ impl KvService {
     }
 
     /// Answers an operation. `op` is empty afterwards.
-    pub(crate) async fn answer(&self, sender: &Sender, deadline: Instant, op: &mut Op) -> Result<Answer, Status> {
-        let (admitted, is_write) = (self.0.admit(Some(op), false), op.is_write());
-        let checked = admitted.and_then(|running| {
-            self.0.check_rows(sender, Some(op), false)?;
-            quotas::admit(running.responder.node(), sender, op).map(|()| running)
-        });
-        let answer = match checked {
-            Ok(running) => {
-                let answer = running.responder.answer_op(op, deadline).await;
-                let node = running.responder.node();
-                answer.and_then(|answer| self.0.check_still(node, sender, is_write).map(|()| answer))
-            }
-            Err(error) => Err(error),
-        };
-        answer.inspect_err(|error| self.0.count_failure(error.kind().as_str())).map_err(|error| status_of(&error))
+    pub(crate) async fn answer(
+        &self,
+        sender: &Sender,
+        deadline: Instant,
+        op: &mut Op,
+    ) -> Result<Permitted<Answer>, Error> {
+        let outlet = self.0.outlet(sender);
+        let is_write = op.is_write();
+        let running = self.admit(sender, op).map_err(|error| outlet.fail(error))?;
+
+        let answer = running.responder.answer_op(op, deadline).await;
+        outlet.pass(running.responder.node(), answer, is_write)
     }
 
-    /// Counts the bytes of an answer as memory in use until they are sent.
-    fn count_bytes(&self, answer: Bytes) -> Bytes {
-        match self.0.running() {
-            Ok(running) => running.responder.node().response_budget().count(answer),
-            Err(_stopped) => answer,
-        }
+    /// The running node, if the sender has the right to an operation and is within its quotas.
+    fn admit(&self, sender: &Sender, op: &Op) -> Result<Arc<Running>, Error> {
+        let running = self.0.admit(Some(op), false)?;
+        self.0.check_rows(sender, Some(op), false)?;
+        quotas::admit(running.responder.node(), sender, op)?;
+        Ok(running)
+    }
+
+    fn respond<T>(&self, answer: Permitted<T>, encode: impl FnOnce(T) -> Bytes) -> Response<ResponseBody> {
+        response::of_message(answer.encode(&self.0, encode).into_inner())
     }
 
     /// All pages of a scan. The stream ends when the sender loses the right to read them.
@@ -164,25 +166,15 @@ impl KvService {
         sender: Sender,
         deadline: Instant,
         scan: v1::ScanRequest,
-    ) -> Result<impl Stream<Item = Result<v1::ScanReply, Status>> + Send + use<>, Status> {
-        let running = self.0.admit(None, false).map_err(|error| status_of(&error))?;
+    ) -> Result<impl Stream<Item = Result<Permitted<v1::ScanReply>, Error>> + Send + use<>, Error> {
         let v1::ScanRequest { keyspace, range, prefix, .. } = scan.clone();
         let read = Op::Scan(v1::ScanRequest { keyspace, range, prefix, ..Default::default() });
-        let is_allowed = refuse_internal(&read).and_then(|()| self.0.check_rows(&sender, Some(&read), false));
-        let is_allowed = is_allowed.and_then(|()| quotas::admit(running.responder.node(), &sender, &read));
-        is_allowed
-            .inspect_err(|error| self.0.count_failure(error.kind().as_str()))
-            .map_err(|error| status_of(&error))?;
-        let page_deadline = deadline.saturating_duration_since(Instant::now());
-        let pages = running.responder.scan_pages(scan, page_deadline);
+        let admitted = refuse_internal(&read).and_then(|()| self.admit(&sender, &read));
+        let running = admitted.map_err(|error| self.0.outlet(&sender).fail(error))?;
+
+        let pages = running.responder.scan_pages(scan, deadline.saturating_duration_since(Instant::now()));
         let process = Arc::clone(&self.0);
-        Ok(pages.map(move |page| {
-            let checked = process.check_rows(&sender.now(&process), Some(&read), false);
-            checked
-                .and(page)
-                .inspect_err(|error| process.count_failure(error.kind().as_str()))
-                .map_err(|error| status_of(&error))
-        }))
+        Ok(pages.map(move |page| process.outlet(&sender).pass_next(&read, page)))
     }
 
     async fn lease(
@@ -190,10 +182,32 @@ impl KvService {
         sender: &Sender,
         deadline: Instant,
         request: v1::LeaseRequest,
-    ) -> Result<v1::LeaseReply, Error> {
+    ) -> Result<Permitted<v1::LeaseReply>, Error> {
+        let outlet = self.0.outlet(sender);
         let running = self.0.admit(None, true)?;
-        self.0.check_writes(sender)?;
-        running.responder.lease(sender.who().user, request, deadline).await
+        self.0.check_writes(sender).map_err(|error| outlet.fail(error))?;
+
+        // A client repeats any call of a lease, so it needs no outcome.
+        let reply = running.responder.lease(sender.who().user, request, deadline).await;
+        outlet.pass(running.responder.node(), reply, false)
+    }
+
+    /// The response with these messages. It ends with the first error.
+    fn stream_of(
+        &self,
+        messages: impl Stream<Item = Result<Outgoing<Vec<Bytes>>, Error>> + Send + 'static,
+    ) -> Response<Body> {
+        let process = Arc::clone(&self.0);
+        let pieces = messages.map_ok(Outgoing::into_inner).map_err(|error| status_of(&error));
+        stream::response_of(pieces, move |copy| process.count_answer(copy))
+    }
+}
+
+/// The message of an answer to the method with this name.
+fn message_of(answer: Answer, name: &str, is_plain_scan: bool) -> Bytes {
+    match answer {
+        Answer::Scan(mut page) if is_plain_scan => frame::framed_after(&std::mem::take(&mut page.packed_rows), &page),
+        answer => answer.to_response(name),
     }
 }
 

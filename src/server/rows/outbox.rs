@@ -2,9 +2,14 @@
 //!
 //! Invariant: a request keeps its place until the pipeline has taken its answer. So the places bound the queue of answers.
 
+use crate::{
+    Process,
+    access::outlet::{Outgoing, Permitted, Replies},
+};
 use bytes::Bytes;
 use meridian_base::invariant;
 use meridian_node::{Node, ResponseBudget};
+use meridian_proto::op;
 use parking_lot::Mutex;
 use std::{
     collections::VecDeque,
@@ -145,7 +150,8 @@ impl Drop for Outbox {
 
 impl Ticket {
     /// Sends the answers to this many requests, unless the client has left.
-    pub(super) fn send(&mut self, pieces: Vec<Bytes>, requests: usize) {
+    pub(super) fn send(&mut self, pieces: Outgoing<Vec<Bytes>>, requests: usize) {
+        let pieces = pieces.into_inner();
         self.unanswered = self.unanswered.checked_sub(requests).expect("each request gets one answer");
         let mut queue = self.shared.queue.lock();
         if !queue.has_client_left {
@@ -154,6 +160,19 @@ impl Ticket {
         let pipeline = queue.pipeline.take();
         drop(queue);
         pipeline.into_iter().for_each(Waker::wake);
+    }
+
+    /// As [`Self::send`]. The bytes count for the pipeline's share.
+    pub(super) fn send_replies(&mut self, process: &Process, replies: Replies, requests: usize) {
+        let running = process.running.load();
+        let pieces = replies.finish(running.as_ref().map(|running| self.budget(running.responder.node())));
+        self.send(pieces, requests);
+    }
+
+    pub(super) fn send_one(&mut self, process: &Process, reply: Permitted<op::Reply>) {
+        let mut replies = Replies::default();
+        replies.push(reply);
+        self.send_replies(process, replies, 1);
     }
 
     /// Whether both answer to the same pipeline.
@@ -195,7 +214,7 @@ impl Drop for Ticket {
     /// Frees the places of a task that was aborted, so that the pipeline can end.
     fn drop(&mut self) {
         if self.unanswered > 0 {
-            self.send(Vec::new(), self.unanswered);
+            self.send(Outgoing::default(), self.unanswered);
         }
     }
 }

@@ -29,11 +29,16 @@ use super::{
     bundles::{Bundling, ClientSpans, client_spans, is_watch, next_slice},
     heartbeats::Heartbeats,
     inbox::{Inbox, unreadable},
-    job::{Job, Way, read_at_once},
+    job::{Job, Way},
     outbox::{Outbox, Place, REPLY_BYTES_MAX},
     shared_waits::{self, Queued, SharedWaits},
 };
-use crate::{Process, Responder, access::Sender, process::lifecycle::Stage, quotas};
+use crate::{
+    Process, Responder,
+    access::{Sender, outlet::QuickAnswers},
+    process::lifecycle::Stage,
+    quotas,
+};
 use bytes::Bytes;
 use futures_util::FutureExt as _;
 use hyper::body::{Body, Frame};
@@ -45,9 +50,9 @@ use meridian_client::consistency::ReadLevel;
 use meridian_node::{Node, ReceivedRequest};
 use meridian_proto::{
     self as proto,
-    batch::{self, Part, Requests},
+    batch::{Part, Requests},
     frame::PREFIX_BYTES,
-    op::{self, Answer, Op},
+    op::{self, Op},
     stream,
 };
 use meridian_service::{collector::BUNDLE_MAX, is_short_read};
@@ -66,8 +71,6 @@ use tonic::Status;
 const EXECUTING_MAX: usize = 4_096;
 /// Most requests of one pipeline that wait for changes or locks.
 const WATCHES_MAX: usize = 65_536;
-/// Room with which a message begins: enough for a small row.
-const FIRST_BYTES: usize = 512;
 
 type Parts = Box<dyn Iterator<Item = Result<Part, DecodeError>> + Send>;
 
@@ -95,8 +98,7 @@ struct Client {
     /// The node that executes the requests, if it is another one.
     pass_to: Option<NodeId>,
     spans: ClientSpans,
-    /// The answers that did not wait, after room for the prefix of their message. Empty if there are none.
-    at_once: Vec<u8>,
+    at_once: QuickAnswers,
     outbox: Outbox,
     waits: Arc<SharedWaits>,
     shared_writes: Option<Queued>,
@@ -139,7 +141,7 @@ impl Pipeline {
             sender: Arc::new(sender),
             pass_to,
             spans: ClientSpans::new(),
-            at_once: Vec::new(),
+            at_once: QuickAnswers::default(),
             outbox: Outbox::default(),
             waits,
             shared_writes: None,
@@ -171,9 +173,11 @@ impl Pipeline {
 
             let waited = self.client.outbox.next_message(cx);
             if let Some(pieces) = waited.as_ref().filter(|pieces| !pieces.is_empty()) {
-                self.frames = stream::frames_of(pieces).into();
+                self.frames = stream::frames_of(pieces, |copy| self.process.count_answer(copy)).into();
             }
-            if let Some(frame) = self.take_at_once().or_else(|| self.frames.pop_front()) {
+            let at_once =
+                self.client.at_once.take_message(&self.process).map(|message| Frame::data(message.into_inner()));
+            if let Some(frame) = at_once.or_else(|| self.frames.pop_front()) {
                 return Poll::Ready(frame);
             }
             if waited.is_none() {
@@ -192,7 +196,7 @@ impl Pipeline {
 
     /// Begins requests until none is left, a message is full, or all places are taken. Ready when no more will come.
     fn poll_requests(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Error>> {
-        while self.client.at_once.len() < REPLY_BYTES_MAX {
+        while self.client.at_once.bytes() < REPLY_BYTES_MAX {
             // Lets other clients have their turn, also if this one always has more.
             let turn = ready!(coop::poll_proceed(cx));
             if let Some(bundle) = self.backlog.front() {
@@ -246,22 +250,11 @@ impl Pipeline {
         };
         let slice = next_slice(parts, bundling).map_err(unreadable)?;
 
-        for (id, error) in &slice.refused {
-            put_refusal(&mut self.client.at_once, *id, error);
+        for (id, error) in slice.refused {
+            self.client.at_once.refuse(self.process.outlet(&self.client.sender), id, error);
         }
         self.backlog = slice.bundles.into();
         Ok(slice.is_full)
-    }
-
-    /// The message with the answers that did not wait.
-    fn take_at_once(&mut self) -> Option<Frame<Bytes>> {
-        let mut message = std::mem::take(&mut self.client.at_once);
-        let length = message.len().checked_sub(PREFIX_BYTES).filter(|length| *length > 0)?;
-        message[1..PREFIX_BYTES].copy_from_slice(&(length as u32).to_be_bytes());
-        Some(Frame::data(match &*self.process.running.load() {
-            Some(running) => running.responder.node().response_budget().count(message.into()),
-            None => message.into(),
-        }))
     }
 }
 
@@ -308,7 +301,7 @@ impl Client {
             let job = self.job(Place::Executing, requests);
             return shared_waits::read(&self.waits, process, responder, job);
         }
-        read_at_once(responder, &self.sender, &mut requests, Instant::now(), None, begun(&mut self.at_once));
+        self.at_once.read(responder, &self.sender, &mut requests, Instant::now(), None);
         if !requests.is_empty() {
             self.job(Place::Executing, requests).start(process, &Span::untraced(), Way::default());
         }
@@ -321,7 +314,7 @@ impl Client {
 
     fn watch(&mut self, process: &Arc<Process>, requests: Vec<op::Request>) {
         if self.outbox.taken(Place::Watching) == WATCHES_MAX {
-            return put_refusal(&mut self.at_once, requests[0].id, &too_many_watches());
+            return self.at_once.refuse(process.outlet(&self.sender), requests[0].id, too_many_watches());
         }
         meridian_env::spawn(self.job(Place::Watching, requests).answer_watch(Arc::clone(process), self.pass_to));
     }
@@ -353,24 +346,10 @@ impl Client {
         };
         requests.retain(|request| {
             let Err(error) = check(request) else { return true };
-            process.count_failure(error.kind().as_str());
-            put_refusal(&mut self.at_once, request.id, &error);
+            self.at_once.refuse(process.outlet(sender), request.id, error);
             false
         });
     }
-}
-
-/// The message, with room for its prefix.
-fn begun(message: &mut Vec<u8>) -> &mut Vec<u8> {
-    if message.is_empty() {
-        message.reserve(FIRST_BYTES);
-        message.extend_from_slice(&[0; PREFIX_BYTES]);
-    }
-    message
-}
-
-fn put_refusal(message: &mut Vec<u8>, id: u64, error: &Error) {
-    batch::put_answer(begun(message), id, Answer::Error(error.into()), false);
 }
 
 fn too_many_watches() -> Error {

@@ -3,16 +3,19 @@
 //! The node watches like the client library does, through the same router. A caller that reads slowly gets its changes
 //! later: nothing is queued for it, because the next question is only sent after the last reply was taken.
 
-use crate::{Process, access::Sender};
+use crate::{
+    Process,
+    access::{Sender, outlet::Outgoing},
+};
+use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _, stream};
 use meridian_base::error::Error;
 use meridian_proto::{
     op::{self, Op},
-    status_of, v1,
+    v1,
 };
 use prost::Message as _;
 use std::sync::Arc;
-use tonic::Status;
 
 /// A part of a reply takes no further change once it has this many bytes.
 const PART_BYTES: usize = 256 << 10;
@@ -22,37 +25,32 @@ pub(crate) async fn watch_rows(
     process: Arc<Process>,
     sender: Sender,
     request: v1::WatchRowsRequest,
-) -> Result<impl Stream<Item = Result<v1::WatchRowsReply, Status>> + Send + use<>, Status> {
+) -> Result<impl Stream<Item = Result<Outgoing<Vec<Bytes>>, Error>> + Send + use<>, Error> {
     let v1::WatchRowsRequest { keyspace, range, prefix, ordered, parts, .. } = request.clone();
     let read = Op::Watch(op::Watch { keyspace, range, prefix, ..Default::default() });
-    let told = |error: Error| status_of(&error);
-    let running = process.admit(None, false).map_err(told)?;
-    process.check_rows(&sender, Some(&read), false).map_err(told)?;
-    let watch = running.responder.watch(request).await.map_err(told)?;
-    let replies = stream::unfold(Some(watch), move |watch| {
-        let (process, sender, read) = (Arc::clone(&process), sender.clone(), read.clone());
-        async move {
-            let mut watch = watch?;
-            let next = async {
-                let batch = watch.next().await?;
-                process.check_rows(&sender.now(&process), Some(&read), false)?;
-                let token = batch.token(None).unwrap_or_default();
-                // As the time of a read, 0 would ask for the present.
-                let resolved = if ordered { batch.resolved.max(1) } else { 0 };
-                Ok::<_, Error>(v1::WatchRowsReply { changes: batch.changes, token, ordered, resolved, more: false })
-            };
-            match next.await {
-                Ok(reply) => Some((Ok(reply), Some(watch))),
-                // The caller continues with its last token.
-                Err(error) => Some((Err(status_of(&error)), None)),
-            }
-        }
+    let fail = |error| process.outlet(&sender).fail(error);
+    let running = process.admit(None, false)?;
+    process.check_rows(&sender, Some(&read), false).map_err(fail)?;
+    let watch = running.responder.watch(request).await.map_err(fail)?;
+
+    // The response ends with the first error. The caller then continues with its last token.
+    let replies = stream::try_unfold(watch, move |mut watch| async move {
+        let batch = watch.next().await?;
+        let token = batch.token(None).unwrap_or_default();
+        // As the time of a read, 0 would ask for the present.
+        let resolved = if ordered { batch.resolved.max(1) } else { 0 };
+        let reply = v1::WatchRowsReply { changes: batch.changes, token, ordered, resolved, more: false };
+        Ok::<_, Error>(Some((reply, watch)))
     });
-    Ok(replies.flat_map(move |reply| {
+    let messages = replies.flat_map(move |reply| {
         stream::iter(match reply {
             Ok(reply) if parts => parts_of(reply).into_iter().map(Ok).collect(),
             whole => vec![whole],
         })
+    });
+    Ok(messages.map(move |message| {
+        let message = process.outlet(&sender).pass_next(&read, message)?;
+        Ok(message.encode(&process, |message| message.encode_to_vec().into()).into_pieces())
     }))
 }
 

@@ -8,15 +8,12 @@
 use super::{
     bundles::ROUTED_BUNDLE_ROWS,
     checked_reads::CheckedReads,
-    job::{self, Job, Way, final_reply, partition_of},
+    job::{Job, Way, partition_of},
 };
 use crate::{Process, Responder};
 use futures_util::future::join;
 use meridian_base::key::PartitionId;
-use meridian_proto::{
-    batch::Items,
-    op::{self, Op},
-};
+use meridian_proto::op::{self, Op};
 use meridian_service::{
     collector::{ASKED_ROW_BYTES, BUNDLE_ROWS, Collector},
     executor::{Terms, short_range_rows},
@@ -98,9 +95,7 @@ async fn write_together(process: &Arc<Process>, responder: &Responder, mut jobs:
     let mut jobs = jobs.iter_mut().peekable();
     let mut out = |reply: op::Reply| {
         let job = jobs.peek_mut().expect("each reply belongs to a job");
-        let mut items = Items::default();
-        items.push(final_reply(process, reply, &process.check_still(node, &job.sender, true)));
-        job::send(process, &mut job.ticket, items, 1);
+        job.ticket.send_one(process, process.outlet(&job.sender).pass_reply(node, reply, true));
         jobs.next_if(|job| job.ticket.unanswered() == 0);
     };
     while !requests.is_empty() {

@@ -88,7 +88,11 @@ impl Closed {
 
     /// An encrypted connection to the first node, without a certificate.
     pub(crate) async fn stream(&self) -> io::Result<Stream> {
-        encrypted(&self.certificates(), &self.cluster.addresses()[0]).await
+        self.stream_to(&self.cluster.addresses()[0]).await
+    }
+
+    pub(super) async fn stream_to(&self, address: &str) -> io::Result<Stream> {
+        encrypted(&self.certificates(), address).await
     }
 
     fn certificates(&self) -> Arc<Certificates> {
@@ -113,7 +117,7 @@ impl Closed {
     }
 
     /// Changes the record of a user.
-    async fn change(&self, name: &str, change: impl FnOnce(&mut v1::User)) {
+    pub(super) async fn change(&self, name: &str, change: impl FnOnce(&mut v1::User)) {
         let users = self.admin.admin().users().await.unwrap();
         let mut user = users.into_iter().find(|user| user.name == name).unwrap();
         let was = user.version;
@@ -438,6 +442,10 @@ async fn a_refusal_tells_nothing_of_the_partition_of_another_user() {
         let refusals = [
             admin.explain_partition(with(&token, v1::ExplainPartitionRequest { partition })).await.err(),
             admin.merge_partition(with(&token, v1::MergePartitionRequest { partition, with: 0 })).await.err(),
+            admin
+                .merge_partition(with(&token, v1::MergePartitionRequest { partition: 1, with: partition }))
+                .await
+                .err(),
             admin
                 .recover_partition(with(&token, v1::RecoverPartitionRequest { partition, ..Default::default() }))
                 .await

@@ -5,6 +5,7 @@ pub(crate) mod console;
 mod detours;
 mod encryption;
 mod many_items;
+mod outlet;
 mod peaks;
 mod pipelines;
 mod quotas;

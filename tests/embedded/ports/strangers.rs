@@ -155,6 +155,26 @@ async fn a_stranger_gets_only_sixteen_answers_at_the_same_time() {
     closed.cluster.stop().await;
 }
 
+#[tokio::test(start_paused = true)]
+async fn the_bytes_of_a_header_that_the_node_drops_count_for_a_stranger() {
+    let _time = virtual_time();
+    let closed = Closed::start(1).await;
+    let mut stream = closed.stream().await.unwrap();
+    stream.write_all(PREFACE).await.unwrap();
+
+    // POST to "/", with an `:authority` of 15,000 bytes.
+    let block = [b"\x83\x87\x84\x01\x7f\x99\x74".as_slice(), &b"a,b:1:".repeat(2_500)].concat();
+    let mut sent = 0;
+    for id in (1_u32..2_000).step_by(2) {
+        let frame = [&(block.len() as u32).to_be_bytes()[1..], &[1, 5], &id.to_be_bytes(), &block].concat();
+        if !matches!(timeout(Duration::from_secs(1), stream.write_all(&frame)).await, Ok(Ok(()))) {
+            break;
+        }
+        sent += frame.len();
+    }
+    assert!((16 << 10..2 << 20).contains(&sent), "{sent}");
+}
+
 /// After a node stood still, it finds all calls that came meanwhile at once, and their clients have given them up.
 #[tokio::test(start_paused = true)]
 async fn calls_that_were_given_up_do_not_end_the_connection() {

@@ -40,6 +40,7 @@ done
 # A Node.js that cannot require ES modules may not know the flag that turns this off.
 flag=$(node --print "process.features.require_module ? '--no-experimental-require-module' : '--no-warnings'")
 node "$flag" required.cjs
+node "$here/uptime.mjs" "$PWD/node_modules/meridian-kv/dist/connection/uptime.js"
 node "$here/interface.mjs" "$client" >../interface.txt
 cd ..
 

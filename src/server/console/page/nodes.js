@@ -13,7 +13,11 @@ const BUDGETS = {
 const matters = ({ name, used, limit }) => BUDGETS[name] && limit > 0 && used >= limit / 4;
 
 /** What the memory is used for. Nodes before 0.6 do not tell. */
-const uses = (memory) => (memory ?? []).filter(([, used]) => used > 0).map(([name, used]) => `${name} ${bytes(used)}`).join(', ');
+function uses(memory) {
+  const parts = (memory ?? []).filter(([, used]) => used > 0);
+  const sum = parts.reduce((all, [, used]) => all + used, 0);
+  return parts.length ? `${bytes(sum)} in all: ${parts.map(([name, used]) => `${name} ${bytes(used)}`).join(', ')}` : '';
+}
 
 function certificate(seconds) {
   if (seconds === null || seconds === undefined) return html`<span class="dim">none</span>`;
@@ -52,7 +56,7 @@ export function Nodes({ overview }) {
       ['Disk', shown(({ syncs }, node) => (!syncs ? html`<span class="dim">in memory</span>`
         : html`${budget(node, 'disk') && html`<${Used} ...${budget(node, 'disk')} text=${bytes} /><br />`}
           <span class="dim whole">${syncs.count ? `sync ${micros(syncs.mean_us)}, longest ${micros(syncs.longest_us)}` : 'no writes'}</span>`))],
-      ['Memory', shown((_, node) => html`<${Used} ...${budget(node, 'memory')} text=${bytes} />${node.figures.budgets.filter(matters).map((one) => html`<div class="warn">
+      ['Memory', shown((_, node) => html`<${Used} ...${budget(node, 'memory')} text=${bytes} /> count for the limit${node.figures.budgets.filter(matters).map((one) => html`<div class="warn">
         <${Used} ...${one} text=${one.name === 'node_writes' ? (count) => count.toLocaleString('en') : bytes} /> ${BUDGETS[one.name]}</div>`)}
         <div class="dim">${uses(node.figures.memory)}</div>`)],
       ['Round trip', (node) => micros(node.round_trip_us), 'number'],
