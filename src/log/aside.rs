@@ -32,7 +32,7 @@ const COPIED_BYTES_MAX: usize = 128 << 20;
 /// Those of the file system.
 pub fn new_case(parent: &Path, now_ms: u64, name: &str) -> io::Result<PathBuf> {
     let case = parent.join(FOLDER).join(format!("{now_ms}-{name}"));
-    fs::create_dir_all(&case)?;
+    crate::create_folders(&case)?;
     // The node must be able to remove a case that root has made. Other users may not change owners, and need not.
     let owner = fs::metadata(parent)?;
     for folder in [&parent.join(FOLDER), &case] {

@@ -31,6 +31,7 @@
 pub mod aside;
 mod damage;
 mod extent;
+mod folders;
 pub mod inventory;
 pub mod memory;
 mod pacing;
@@ -45,6 +46,7 @@ mod usage;
 mod waits;
 
 pub use damage::{LogCursor, LogDamage, is_damage, is_obstacle};
+pub use folders::{cause_of_creation, create_folders};
 pub use source::first_difference;
 pub use tombstones::TOMBSTONES_KEPT;
 pub use usage::{Holder, LogUsage};

@@ -370,7 +370,7 @@ impl DataDir {
     /// When the file cannot be read or is damaged.
     pub fn starts_seen(&self) -> Result<BTreeMap<NodeId, Start>, DataDirError> {
         if let Err(error @ DataDirError::Damaged { .. }) = self.check_sum(SEEN_FILE) {
-            tracing::error!(%error, "the starts of the other nodes are learned anew");
+            tracing::error!(%error, "the record of other nodes' starts cannot be read; it is built again");
             return Ok(BTreeMap::new());
         }
         Ok(self.read_json(SEEN_FILE)?.unwrap_or_default())
@@ -455,7 +455,7 @@ fn create_private(path: &Path) -> io::Result<()> {
     let is_missing = |path: &&Path| !path.as_os_str().is_empty() && !path.exists();
     let new: Vec<&Path> = path.ancestors().take_while(is_missing).collect();
     if let Some(parent) = path.parent() {
-        fs::create_dir_all(parent)?;
+        meridian_log::create_folders(parent)?;
     }
     match fs::DirBuilder::new().mode(0o700).create(path) {
         // `is_dir` also accepts a link to a directory.
@@ -468,7 +468,7 @@ fn create_private(path: &Path) -> io::Result<()> {
                 );
             }
         }
-        created => created?,
+        created => created.map_err(|error| meridian_log::cause_of_creation(path, error))?,
     }
     // The entry of a directory is in its parent. A parent that this user may not read cannot be synced.
     let sync = |parent: &Path| match File::open(parent) {

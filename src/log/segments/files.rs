@@ -116,7 +116,7 @@ impl Files {
     /// page cache.
     pub(super) fn open(dir: &Path, reserve: Option<Arc<Reserve>>) -> io::Result<(Self, LogOnDisk)> {
         refuse_older(dir)?;
-        fs::create_dir_all(dir)?;
+        crate::create_folders(dir)?;
         Self::open_locked(dir, reserve, lock(dir)?, None)
     }
 

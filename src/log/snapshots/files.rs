@@ -83,7 +83,7 @@ impl FileSnapshots {
     /// As [`Self::open`].
     pub fn open_with_reserve(dir: impl Into<PathBuf>, reserve: Option<Arc<Reserve>>) -> io::Result<Self> {
         let dir = dir.into();
-        fs::create_dir_all(&dir)?;
+        crate::create_folders(&dir)?;
         for entry in fs::read_dir(&dir)? {
             let path = entry?.path();
             if path.to_string_lossy().ends_with(UNFINISHED) {

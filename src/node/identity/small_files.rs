@@ -78,7 +78,7 @@ impl SmallFiles {
         Ok(())
     }
 
-    /// Removes a file, if it exists.
+    /// Removes a file, if it exists. That is durable when this returns: btrfs could otherwise store a later rename alone.
     ///
     /// # Errors
     /// When that fails.
@@ -88,7 +88,8 @@ impl SmallFiles {
         *content = None;
         match fs::remove_file(path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            removed => removed,
+            Ok(()) => path.parent().map_or(Ok(()), |folder| fs::File::open(folder)?.sync_all()),
+            failed => failed,
         }
     }
 

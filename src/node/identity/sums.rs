@@ -1,7 +1,7 @@
 //! `sums.json`: the checksums of small files whose formats have none. With it, a start notices damage from the time of the stop.
 //!
 //! No crash and no other release can make it wrong:
-//! * it is removed before one of its files is replaced, and written again afterwards;
+//! * its removal is durable before one of its files is replaced, and written again afterwards;
 //! * it names the process that wrote it, and counts only if `start.json` says that no other has run since.
 
 use serde::{Deserialize, Serialize};
