@@ -187,7 +187,7 @@ async fn prepare_for(
     still_needed::end_report(node);
 
     last_copies::keep_merged(node, donors, old, new).await.map_err(|error| {
-        tracing::error!(%error, "a replica that a merge removes could not be kept; the map is followed when it is");
+        tracing::error!(%error, "a replica that a merge removes could not be kept; until that works, the new map is not applied");
         RETRY_EVERY
     })
 }
@@ -199,7 +199,7 @@ async fn follow(node: &Arc<Node>, map: &Arc<Map>) -> bool {
         return true;
     }
     if let Err(error) = node.saved_map.update(node.id(), map).await {
-        tracing::error!(%error, "the map could not be saved; no replica is created or destroyed until it is");
+        tracing::error!(%error, "the map could not be saved; until that works, no replica is created or destroyed");
         return false;
     }
     let mut settled = children::open_new(node, map).await;

@@ -68,7 +68,7 @@ async fn transfer<M: Machine>(group: &Group<M>, Successor { to, reason }: Succes
     let mut leadership = group.watch_leadership();
     let before = group.leadership();
     if let Err(error) = group.transfer(to.id).await {
-        tracing::info!(partition = %group.id(), to = %to.node, %reason, %error, "its leadership is not handed over yet");
+        tracing::info!(partition = %group.id(), to = %to.node, %reason, %error, "a replica has not handed over its leadership yet");
         return sleep(RETRY_AFTER).await;
     }
     tracing::info!(partition = %group.id(), to = %to.node, %reason, "handing over its leadership");

@@ -67,7 +67,7 @@ impl Service for RelayService {
     fn handle(&self, from: NodeId, body: Bytes, reply: Reply) {
         let Some(node) = self.0.upgrade() else { return };
         let Ok(asked) = Relay::decode(body) else {
-            return tracing::error!(%from, "an unreadable request to pass on the map");
+            return tracing::error!(%from, "a request to forward the map cannot be decoded; it is ignored");
         };
         env::spawn(async move {
             let versions = offer(&node, NodeId(asked.node), asked.version).await;

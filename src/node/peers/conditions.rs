@@ -40,7 +40,7 @@ impl Conditions {
     pub(crate) fn note_short_history(&self, scarce: &str, bytes_per_replica: u64) {
         self.update(|own| {
             if !own.shortens_history() {
-                tracing::warn!(bytes_per_replica, "the {scarce} is short of room; the oldest history is given up");
+                tracing::warn!(bytes_per_replica, "the {scarce} is nearly full; the oldest history is dropped");
             }
             // Each change of the condition is news in a large cluster.
             if own.history_shortened_ms.is_none_or(|at| own.runs_ms.saturating_sub(at) >= SHORTENED_TOLD_EVERY_MS) {
@@ -142,7 +142,9 @@ impl Conditions {
             Some(Ok(condition)) => {
                 others.insert(from, (Instant::now(), condition));
             }
-            Some(Err(error)) => tracing::error!(%from, %error, "an unreadable condition of a node"),
+            Some(Err(error)) => {
+                tracing::error!(%from, %error, "the status message of a node cannot be decoded; it is ignored")
+            }
             None => {
                 others.remove(&from);
             }

@@ -65,7 +65,7 @@ pub(crate) async fn open_one(node: &Arc<Node>, map: &Map, new: NewChild) -> bool
         }
     };
     if let Err(error) = &opened {
-        tracing::error!(partition = %child, %error, "a child could not be opened; it is tried again");
+        tracing::error!(partition = %child, %error, "the new partition of a split could not be opened; retrying");
     }
     opened.is_ok()
 }

@@ -454,11 +454,11 @@ pub(crate) async fn report_child(node: &Node, parent: PartitionId, child: Partit
     // A new leader accepts no entry before a quorum has answered it once. The read index makes it ask the others at
     // once, because clients wait.
     if let Err(error) = here.group().read_index(LeadershipCheck::Quorum, deadline).await {
-        tracing::info!(partition = %child, %error, "a child has no quorum yet");
+        tracing::info!(partition = %child, %error, "the new partition of a split has no quorum yet");
         return;
     }
     if let Err(error) = here.group().write(machines::empty_command(), deadline).await {
-        tracing::info!(partition = %child, ?error, "a child has no quorum yet");
+        tracing::info!(partition = %child, ?error, "the new partition of a split has no quorum yet");
         return;
     }
 

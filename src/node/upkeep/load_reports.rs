@@ -41,7 +41,7 @@ impl Service for LoadService {
         if self.1 == Kind::LoadReport {
             match Loads::decode(&body) {
                 Ok(report) => receive(&node, &report),
-                Err(error) => tracing::error!(%from, %error, "an unreadable report of loads"),
+                Err(error) => tracing::error!(%from, %error, "a load report cannot be decoded; it is ignored"),
             }
             return;
         }

@@ -90,8 +90,8 @@ impl Service for NoticeService {
     fn handle(&self, from: NodeId, mut notice: Bytes, _reply: Reply) {
         let Some(node) = self.0.upgrade() else { return };
         if self.1 == Kind::Beat {
-            let Ok(beat) =
-                Beat::decode(notice).inspect_err(|error| tracing::error!(%from, %error, "an unreadable ping"))
+            let Ok(beat) = Beat::decode(notice)
+                .inspect_err(|error| tracing::error!(%from, %error, "a ping cannot be decoded; it is ignored"))
             else {
                 return;
             };

@@ -91,7 +91,7 @@ impl Rebuilds {
         let deadline = Instant::now() + REMOVALS_DEADLINE;
         for (id, replica, command) in self.next_steps(node) {
             let answer = node.driver().execute(&command, deadline).await;
-            tracing::info!(?command, ?answer, "a damaged replica is to leave its group");
+            tracing::info!(?command, ?answer, "a damaged replica is removed from its partition, and rebuilt");
 
             // Its own node is too old to report that.
             if let Some(incident) = difference(node, id, &[replica]).filter(|_| answer.is_ok()) {

@@ -250,7 +250,7 @@ pub(crate) async fn take_step(node: &Node, map: &Map, id: PartitionId, step: Ste
 
 async fn report(node: &Node, command: &Command) {
     if let Err(error) = node.driver().execute(command, Instant::now() + DRIVER_DEADLINE).await {
-        tracing::info!(?command, %error, "a step of a merge is not reported yet");
+        tracing::info!(?command, %error, "the placement driver has not got a step of a merge yet");
     }
 }
 
@@ -463,7 +463,7 @@ impl Timeouts {
             if now.duration_since(*began) < MERGE_TIME_MAX + COMMITS * group.commit_time() {
                 continue;
             }
-            tracing::info!(left = %pair[0], right = %pair[1], "a merge takes too long; it is withdrawn");
+            tracing::info!(left = %pair[0], right = %pair[1], "a merge takes too long; it is cancelled");
             let command = Command::CancelMerge { pair: *pair }.encode();
             if let Err(error) = group.write(command, now + DRIVER_DEADLINE).await {
                 tracing::debug!(?error, "a merge was not withdrawn yet");
