@@ -17,11 +17,12 @@ import (
 	"time"
 
 	etcd "go.etcd.io/etcd/client/v3"
+	"meridian/benches/loopback"
 )
 
 // watchedStore has one writer and one watcher. Each revision puts the key with the store's name, and its value is the time.
 type watchedStore struct {
-	tenant
+	loopback.Tenant
 	writer *etcd.Client
 	// The only node that the watcher knows.
 	node int
@@ -39,7 +40,7 @@ func (store *watchedStore) put() {
 	limited, cancel := context.WithTimeout(ctx, 10*time.Second)
 	defer cancel()
 	now := fmt.Sprint(time.Now().UnixNano())
-	if reply, err := store.writer.Put(limited, store.name, now); err == nil {
+	if reply, err := store.writer.Put(limited, store.Name, now); err == nil {
 		store.written[reply.Header.Revision] = now
 	} else {
 		store.failures++
@@ -50,12 +51,12 @@ func (store *watchedStore) put() {
 func (store *watchedStore) watch(watching context.Context, client *etcd.Client) {
 	for reply := range client.Watch(watching, "", etcd.WithPrefix(), etcd.WithRev(store.reached.Load()+1)) {
 		if reply.Err() != nil && watching.Err() == nil {
-			log.Panicf("the watch of %s has failed: %v", store.name, reply.Err())
+			log.Panicf("the watch of %s has failed: %v", store.Name, reply.Err())
 		}
 		for _, event := range reply.Events {
 			revision, sent := store.reached.Add(1), string(event.Kv.Value)
-			if event.Kv.ModRevision != revision || string(event.Kv.Key) != store.name {
-				log.Panicf("the watcher of %s expected revision %d, and got %v", store.name, revision, event.Kv)
+			if event.Kv.ModRevision != revision || string(event.Kv.Key) != store.Name {
+				log.Panicf("the watcher of %s expected revision %d, and got %v", store.Name, revision, event.Kv)
 			}
 			store.seen[revision] = sent
 			store.delays = append(store.delays, time.Since(time.Unix(0, must(strconv.ParseInt(sent, 10, 64)))))
@@ -64,7 +65,7 @@ func (store *watchedStore) watch(watching context.Context, client *etcd.Client) 
 }
 
 // reportMoves counts the replicas that are on another node than at the last call.
-func reportMoves(phase string, cluster *cluster, all []*watchedStore) {
+func reportMoves(phase string, cluster *loopback.Cluster, all []*watchedStore) {
 	var moved, remote int
 	for _, store := range all {
 		before := store.members
@@ -77,7 +78,7 @@ func reportMoves(phase string, cluster *cluster, all []*watchedStore) {
 				moved++
 			}
 		}
-		if !slices.Contains(store.members, "http://"+cluster.ports[store.node]) {
+		if !slices.Contains(store.members, "http://"+cluster.Nodes[store.node].Etcd) {
 			remote++
 		}
 	}
@@ -87,18 +88,18 @@ func reportMoves(phase string, cluster *cluster, all []*watchedStore) {
 func churn(dir string) {
 	const nodes, joining, downAfter = 10, 2, 10 * time.Second
 	cluster := startCluster(dir, nodes, fmt.Sprint("--down-after ", downAfter))
-	defer cluster.processes.stop()
+	defer cluster.Stop()
 	writing, stopWriting := context.WithCancel(ctx)
 	watching, stopWatching := context.WithCancel(ctx)
 	var writers, watchers sync.WaitGroup
 	var all []*watchedStore
 	for number := range cmp.Or(*stores, 200) {
 		store := &watchedStore{node: rand.N(nodes), written: map[int64]string{}, seen: map[int64]string{}}
-		store.tenant = cluster.addTenant(fmt.Sprint("t", number))
-		store.writer = store.connect(cluster.ports[number%nodes], cluster.ports[(number+1)%nodes])
+		store.Tenant = cluster.AddTenant(fmt.Sprint("t", number))
+		store.writer = store.Connect(cluster.Nodes[number%nodes].Etcd, cluster.Nodes[(number+1)%nodes].Etcd)
 		// The balancer needs bytes to move.
 		store.reached.Store(fill(store.writer, "", 1000, value))
-		client := store.connect(cluster.ports[store.node])
+		client := store.Connect(cluster.Nodes[store.node].Etcd)
 		watchers.Go(func() { store.watch(watching, client) })
 		all = append(all, store)
 	}
@@ -107,23 +108,25 @@ func churn(dir string) {
 		writers.Go(func() { every(writing, time.Second/time.Duration(cmp.Or(*pace, 2)), store.put) })
 	}
 
-	cluster.addNodes(joining)
-	cluster.awaitHealth()
+	for range joining {
+		cluster.AddMeridian()
+	}
+	cluster.AwaitHealth()
 	time.Sleep(*length)
 	reportMoves(fmt.Sprintf("%d nodes have joined", joining), cluster, all)
 	// The node stays away until its replicas are rebuilt. Then it returns, because its watchers know no other.
 	killed := rand.N(nodes)
-	must(0, cluster.processes.nodes[killed].Process.Kill())
+	cluster.Nodes[killed].Kill()
 	time.Sleep(downAfter + *length)
-	cluster.startNode(killed)
-	cluster.awaitHealth()
+	cluster.Restart(cluster.Nodes[killed])
+	cluster.AwaitHealth()
 	reportMoves("a node was killed, and is back", cluster, all)
 
 	stopWriting()
 	writers.Wait()
 	for _, store := range all {
-		last := must(store.writer.Put(ctx, store.name, fmt.Sprint(time.Now().UnixNano()))).Header.Revision
-		await("the watcher of "+store.name+" has all events", func() bool { return store.reached.Load() >= last })
+		last := must(store.writer.Put(ctx, store.Name, fmt.Sprint(time.Now().UnixNano()))).Header.Revision
+		loopback.Await("the watcher of "+store.Name+" has all events", func() bool { return store.reached.Load() >= last })
 	}
 	stopWatching()
 	watchers.Wait()
@@ -137,7 +140,7 @@ func reportEvents(all []*watchedStore, killed int) {
 	for _, store := range all {
 		for revision, value := range store.written {
 			if store.seen[revision] != value {
-				log.Panicf("%s put %q at revision %d, but its watcher saw %q", store.name, value, revision, store.seen[revision])
+				log.Panicf("%s put %q at revision %d, but its watcher saw %q", store.Name, value, revision, store.seen[revision])
 			}
 		}
 		events, failures = events+len(store.seen), failures+store.failures

@@ -19,6 +19,7 @@ import (
 
 	meridian "github.com/meridian-kv/meridian/clients/go"
 	"go.etcd.io/etcd/client/v3/concurrency"
+	"meridian/benches/loopback"
 )
 
 var (
@@ -29,7 +30,7 @@ var (
 // orders is one way to make an order. Each puts a row of its worker, and adds 1 to a total.
 type orders struct {
 	name    string
-	servers *store
+	servers *loopback.Cluster
 	// make makes one order.
 	make func(worker int) error
 	// sum reads all totals.
@@ -53,9 +54,9 @@ func parseTotal(text string) int64 {
 }
 
 // meridianOrders creates a keyspace, and returns the three ways to make orders in it.
-func meridianOrders(nodes *cluster, client *meridian.Client, layout, splits string) []orders {
+func meridianOrders(nodes *loopback.Cluster, client *meridian.Client, layout, splits string) []orders {
 	keyspace := strings.ReplaceAll(layout, " ", "-")
-	nodes.run("keyspace create " + keyspace + splits)
+	nodes.Run("keyspace create " + keyspace + splits)
 	rows := client.Keyspace(keyspace)
 
 	sum := func() (total int64) {
@@ -65,7 +66,7 @@ func meridianOrders(nodes *cluster, client *meridian.Client, layout, splits stri
 		return total
 	}
 	way := func(name string, raise func(t *meridian.Txn, worker int) error) orders {
-		return orders{name + ", " + layout, &nodes.processes, func(worker int) error {
+		return orders{name + ", " + layout, nodes, func(worker int) error {
 			return client.Transact(ctx, func(t *meridian.Txn) error {
 				t.Put(rows, orderKey(worker), []byte(value))
 				return raise(t, worker)
@@ -105,14 +106,14 @@ func etcdOrders(servers *store) orders {
 
 	must(servers.Put(ctx, "total", "0"))
 	sum := func() int64 { return parseTotal(string(must(servers.Get(ctx, "total")).Kvs[0].Value)) }
-	return orders{"get and put, etcd's STM", servers, order, sum}
+	return orders{"get and put, etcd's STM", servers.nodes, order, sum}
 }
 
 // round lets the workers make orders, and checks that the totals have risen by their number.
 func (way orders) round(workers int) outcome {
 	var done, failed atomic.Int64
 	sumBefore := way.sum()
-	cpuBefore := way.servers.cpu()
+	cpuBefore := cpu(way.servers)
 	began := time.Now()
 	rate(workers, func(worker int) func() {
 		return func() {
@@ -124,13 +125,13 @@ func (way orders) round(workers int) outcome {
 		}
 	})
 	seconds := time.Since(began).Seconds()
-	cpu := (way.servers.cpu() - cpuBefore).Seconds()
+	busy := (cpu(way.servers) - cpuBefore).Seconds()
 
 	if risen := way.sum() - sumBefore; risen < done.Load() || risen > done.Load()+failed.Load() {
 		log.Panicf("%s: the total has risen by %d after %d orders and %d failures", way.name, risen, done.Load(), failed.Load())
 	}
 	count := float64(done.Load())
-	return outcome{count / seconds, cpu * 1e6 / count, failed.Load()}
+	return outcome{count / seconds, busy * 1e6 / count, failed.Load()}
 }
 
 // measure returns the medians of the rounds, and the sum of their failures.
@@ -172,15 +173,15 @@ func printTable(title string, lines []line, cell func(outcome) string) {
 
 func contention(dir string) {
 	nodes := startCluster(dir, 3, "")
-	defer nodes.processes.stop()
+	defer nodes.Stop()
 	theirs := startEtcd(dir)
-	defer theirs.stop()
-	client := must(meridian.Connect(ctx, nodes.addresses))
+	defer theirs.nodes.Stop()
+	client := must(meridian.Connect(ctx, nodes.Addresses()))
 	defer client.Close()
 
 	ways := meridianOrders(nodes, client, "one partition", "")
 	ways = append(ways, meridianOrders(nodes, client, "two partitions", " --split-at p")...)
-	nodes.awaitHealth()
+	nodes.AwaitHealth()
 	var lines []line
 	for _, way := range append(ways, etcdOrders(theirs)) {
 		if !strings.Contains(way.name, *only) {

@@ -15,6 +15,7 @@ import (
 	"time"
 
 	etcd "go.etcd.io/etcd/client/v3"
+	"meridian/benches/loopback"
 )
 
 const tenantKeys = 1000
@@ -22,7 +23,7 @@ const tenantKeys = 1000
 // fleet is all processes and tenants of Meridian, or those of etcd.
 type fleet struct {
 	name      string
-	processes *store
+	processes *loopback.Cluster
 	tenants   []*etcd.Client
 	// Shows that both fleets did the same work.
 	events atomic.Int64
@@ -53,10 +54,10 @@ func compareFleets(title string, fleets [2]*fleet, perSecond int) {
 		var busy, sizes []float64
 		events := fleet.events.Load()
 		for range *rounds {
-			cpu, began := fleet.processes.cpu(), time.Now()
+			before, began := cpu(fleet.processes), time.Now()
 			time.Sleep(*length)
-			busy = append(busy, (fleet.processes.cpu()-cpu).Seconds()/time.Since(began).Seconds())
-			sizes = append(sizes, fleet.processes.memory())
+			busy = append(busy, (cpu(fleet.processes)-before).Seconds()/time.Since(began).Seconds())
+			sizes = append(sizes, memoryOf(fleet.processes))
 		}
 		cores[side], memory[side] = percentile(busy, 0.5), percentile(sizes, 0.5)
 		lines[side] = fmt.Sprintf("%s: %.0f MiB, %.3f cores (%.3f to %.3f), %d events",
@@ -69,14 +70,14 @@ func compareFleets(title string, fleets [2]*fleet, perSecond int) {
 
 func footprint(dir string) {
 	cluster := startCluster(dir, 3, "")
-	ours, theirs := &fleet{name: "Meridian", processes: &cluster.processes}, &fleet{name: "etcd", processes: &store{}}
-	defer ours.processes.stop()
-	defer theirs.processes.stop()
+	ours, theirs := &fleet{name: "Meridian", processes: cluster}, &fleet{name: "etcd", processes: &loopback.Cluster{}}
+	defer ours.processes.Stop()
+	defer theirs.processes.Stop()
 	for number := range cmp.Or(*stores, 20) {
 		name := fmt.Sprint("t", number)
-		ours.add(cluster.addTenant(name).connect(cluster.ports...))
+		ours.add(cluster.AddTenant(name).Connect(cluster.EtcdAddresses()...))
 		members := startEtcd(dir + "/" + name)
-		theirs.processes.nodes = append(theirs.processes.nodes, members.nodes...)
+		theirs.processes.Nodes = append(theirs.processes.Nodes, members.nodes.Nodes...)
 		theirs.add(members.Client)
 	}
 	fleets, perSecond := [2]*fleet{ours, theirs}, cmp.Or(*pace, 10)

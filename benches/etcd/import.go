@@ -24,10 +24,10 @@ var (
 )
 
 func importing(dir string) {
-	ours := startMeridian(*program, dir)
-	defer ours.stop()
+	ours := startMeridian(dir)
+	defer ours.nodes.Stop()
 	source := startEtcd(dir)
-	defer source.stop()
+	defer source.nodes.Stop()
 	fill(source.Client, "a/", *importKeys, value)
 	importInto(ours, source, "first", *importKeys)
 	if *largerKeys > *importKeys {
@@ -39,7 +39,7 @@ func importing(dir string) {
 // importInto times the whole command, with its comparison. It does not wait for the source to be idle.
 func importInto(ours, source *store, name string, count int) {
 	command := exec.Command(*program, "etcd", "import", strings.Join(source.Endpoints(), ","), "--store", name, "--idle", "0s",
-		"--endpoints", strings.Join(ours.addresses, ","), "-o", "json")
+		"--endpoints", strings.Join(ours.nodes.Addresses(), ","), "-o", "json")
 	var output bytes.Buffer
 	command.Stdout = &output
 	command.Stderr = os.Stderr

@@ -22,6 +22,7 @@ import (
 	"time"
 
 	etcd "go.etcd.io/etcd/client/v3"
+	"meridian/benches/loopback"
 )
 
 const keys = 100_000
@@ -158,18 +159,17 @@ func main() {
 	if measure == nil {
 		log.Fatalf("there is no mode %q; -help lists the modes", *mode)
 	}
-	must(0, os.MkdirAll("../../target", 0o755))
-	dir := must(os.MkdirTemp("../../target", "etcd-bench-"))
+	dir := loopback.TempDir("etcd-bench-")
 	defer os.RemoveAll(dir)
 	measure(dir)
 }
 
 // speed compares one store with one etcd cluster. They take turns, and it prints the medians of the rounds.
 func speed(dir string) {
-	ours := startMeridian(*program, dir)
-	defer ours.stop()
+	ours := startMeridian(dir)
+	defer ours.nodes.Stop()
 	theirs := startEtcd(dir)
-	defer theirs.stop()
+	defer theirs.nodes.Stop()
 	fill(ours.Client, "", keys, value)
 	fill(theirs.Client, "", keys, value)
 	workloads := []struct {

@@ -108,14 +108,14 @@ func (neighbour *neighbour) measure(dir string) {
 	var noisy [alone]*etcd.Client
 	for phase := range noisy {
 		cluster := startCluster(fmt.Sprint(dir, "/", phase), 3, "--set history.bytes_max=64MiB")
-		defer cluster.processes.stop()
-		noisy[phase] = cluster.addTenant("noisy").connect(cluster.ports...)
+		defer cluster.Stop()
+		noisy[phase] = cluster.AddTenant("noisy").Connect(cluster.EtcdAddresses()...)
 		defer noisy[phase].Close()
 		if neighbour.quota != "" {
-			cluster.run(neighbour.quota)
+			cluster.Run(neighbour.quota)
 		}
 		if phase == sameCluster {
-			steady = cluster.addTenant("steady").connect(cluster.ports...)
+			steady = cluster.AddTenant("steady").Connect(cluster.EtcdAddresses()...)
 			defer steady.Close()
 		}
 	}

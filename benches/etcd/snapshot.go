@@ -18,12 +18,12 @@ import (
 var snapshotValue = flag.Int("snapshot-value", 2000, "bytes of each value in the snapshots")
 
 func snapshots(dir string) {
-	saveAtSizes("Meridian", startMeridian(*program, dir), dir)
+	saveAtSizes("Meridian", startMeridian(dir), dir)
 	saveAtSizes("etcd", startEtcd(dir), dir)
 }
 
 func saveAtSizes(name string, store *store, dir string) {
-	defer store.stop()
+	defer store.nodes.Stop()
 	filled := 0
 	for _, megabytes := range []int{50, 500} {
 		prefix := fmt.Sprintf("/registry/pods/namespace-%d/", megabytes)
@@ -55,7 +55,7 @@ func save(store *store, dir string) time.Duration {
 // extraMemory has a run of its own, because sampling takes CPU time. It first lets the nodes return freed memory.
 func extraMemory(store *store, dir string) (extra float64) {
 	time.Sleep(5 * time.Second)
-	before := store.memory()
+	before := memoryOf(store.nodes)
 	done := make(chan time.Duration)
 	go func() { done <- save(store, dir) }()
 	for {
@@ -63,7 +63,7 @@ func extraMemory(store *store, dir string) (extra float64) {
 		case <-done:
 			return extra
 		case <-time.After(10 * time.Millisecond):
-			extra = max(extra, store.memory()-before)
+			extra = max(extra, memoryOf(store.nodes)-before)
 		}
 	}
 }

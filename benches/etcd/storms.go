@@ -15,6 +15,7 @@ import (
 	"time"
 
 	etcd "go.etcd.io/etcd/client/v3"
+	"meridian/benches/loopback"
 )
 
 // stormSettings give each node two threads, and 128 MiB for answers.
@@ -29,23 +30,23 @@ type storm struct {
 }
 
 // statusMiB returns a figure of each node's /proc/PID/status.
-func (store *store) statusMiB(name string) (all []float64) {
-	for _, node := range store.nodes {
-		_, rest, _ := strings.Cut(string(must(os.ReadFile(fmt.Sprintf("/proc/%d/status", node.Process.Pid)))), "\n"+name+":")
+func statusMiB(nodes *loopback.Cluster, name string) (all []float64) {
+	for _, node := range nodes.Nodes {
+		_, rest, _ := strings.Cut(string(must(os.ReadFile(node.Proc("status")))), "\n"+name+":")
 		all = append(all, must(strconv.ParseFloat(strings.Fields(rest)[0], 64))/1024)
 	}
 	return all
 }
 
-// growth returns a function that says by how many MiB a node has grown at most since this call.
-func (store *store) growth() func() float64 {
-	for _, node := range store.nodes {
+// measureGrowth returns a function that says by how many MiB a node has grown at most since this call.
+func measureGrowth(nodes *loopback.Cluster) func() float64 {
+	for _, node := range nodes.Nodes {
 		// Resets the peak.
-		must(0, os.WriteFile(fmt.Sprintf("/proc/%d/clear_refs", node.Process.Pid), []byte("5"), 0))
+		must(0, os.WriteFile(node.Proc("clear_refs"), []byte("5"), 0))
 	}
-	before := store.statusMiB("VmRSS")
+	before := statusMiB(nodes, "VmRSS")
 	return func() (most float64) {
-		for index, peak := range store.statusMiB("VmHWM") {
+		for index, peak := range statusMiB(nodes, "VmHWM") {
 			most = max(most, peak-before[index])
 		}
 		return most
@@ -90,10 +91,10 @@ func calmLoad(running context.Context, client *etcd.Client) (waits []float64, fa
 
 func (storm storm) measure(dir string) {
 	cluster := startCluster(dir, 3, stormSettings)
-	defer cluster.processes.stop()
-	noisy := cluster.addTenant("noisy").connect(cluster.ports[0])
+	defer cluster.Stop()
+	noisy := cluster.AddTenant("noisy").Connect(cluster.Nodes[0].Etcd)
 	defer noisy.Close()
-	calm := cluster.addTenant("calm").connect(cluster.ports...)
+	calm := cluster.AddTenant("calm").Connect(cluster.EtcdAddresses()...)
 	defer calm.Close()
 	fill(noisy, "", storm.keys, strings.Repeat("n", storm.valueBytes))
 	fill(calm, "", 500, strings.Repeat("c", 4000))
@@ -102,7 +103,7 @@ func (storm storm) measure(dir string) {
 	alone, _ := calmLoad(running, calm)
 	stop()
 	term := must(calm.Put(ctx, key(0), value)).Header.RaftTerm
-	growth := cluster.processes.growth()
+	growth := measureGrowth(cluster)
 	running, stop = context.WithCancel(ctx)
 	var answered, refused int64
 	var took time.Duration
@@ -121,8 +122,8 @@ func (storm storm) measure(dir string) {
 		elections, failed, percentile(waits, 0.5), percentile(alone, 0.5), percentile(waits, 1))
 	if elections > 0 {
 		// The term also rises when the balancer hands the leadership over.
-		partition := strings.Fields(cluster.run("partition list --keyspace _etcd.calm -o plain"))[0]
-		fmt.Println(cluster.run("partition why " + partition))
+		partition := strings.Fields(cluster.Run("partition list --keyspace _etcd.calm -o plain"))[0]
+		fmt.Println(cluster.Run("partition why " + partition))
 	}
 }
 

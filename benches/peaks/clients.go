@@ -4,15 +4,18 @@ package main
 
 import (
 	"context"
+	"fmt"
+	"math/rand/v2"
 	"time"
 
 	meridian "github.com/meridian-kv/meridian/clients/go"
 	pb "github.com/meridian-kv/meridian/clients/go/meridianv1"
 	"go.etcd.io/etcd/api/v3/etcdserverpb"
 	etcd "go.etcd.io/etcd/client/v3"
-	"go.uber.org/zap"
+	"go.etcd.io/etcd/client/v3/concurrency"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
+	"meridian/benches/loopback"
 )
 
 type client interface {
@@ -22,15 +25,23 @@ type client interface {
 	scan(ctx context.Context, pause time.Duration) error
 	// askWithoutReading sends gets over plain gRPC, and returns when its context ends.
 	askWithoutReading(ctx context.Context, key string, times int) error
+	// hold takes a lock. The result says whether it is still held.
+	hold(ctx context.Context) (isHeld func() bool)
 	close()
 }
 
-func (c *cluster) connect() (connected client) {
-	staying := c.addresses[:follower]
+func (c *cluster) connect() client {
 	if *isEtcd {
-		return etcdClient{must(etcd.New(etcd.Config{Endpoints: staying, Logger: zap.NewNop()}))}
+		return c.connectAs(c.noisy)
 	}
+	return connectLibrary(c.Addresses()[:follower])
+}
 
+func (c *cluster) connectAs(tenant loopback.Tenant) etcdClient {
+	return etcdClient{tenant.Connect(c.EtcdAddresses()[:follower]...)}
+}
+
+func connectLibrary(staying []string) (connected client) {
 	insist(func(ctx context.Context) error {
 		library, err := meridian.Connect(ctx, staying)
 		connected = meridianClient{library, staying[0]}
@@ -50,6 +61,10 @@ type meridianClient struct {
 }
 
 func (c meridianClient) close() { c.Close() }
+
+func (c meridianClient) hold(ctx context.Context) func() bool {
+	return must(c.Keyspace("default").Lock(ctx, fmt.Sprint("lock/", rand.Uint64()), lockTTL)).Held
+}
 
 func (c meridianClient) put(ctx context.Context, value []byte, keys ...string) (err error) {
 	if len(keys) == 1 {
@@ -103,6 +118,12 @@ func (c meridianClient) askWithoutReading(ctx context.Context, key string, times
 type etcdClient struct{ *etcd.Client }
 
 func (c etcdClient) close() { _ = c.Close() }
+
+func (c etcdClient) hold(ctx context.Context) func() bool {
+	session := must(concurrency.NewSession(c.Client, concurrency.WithTTL(int(lockTTL.Seconds()))))
+	must(0, concurrency.NewMutex(session, fmt.Sprint("lock/", rand.Uint64())).Lock(ctx))
+	return func() bool { return session.Ctx().Err() == nil }
+}
 
 func (c etcdClient) put(ctx context.Context, value []byte, keys ...string) error {
 	var puts []etcd.Op

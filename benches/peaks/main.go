@@ -1,4 +1,4 @@
-// Measures the peak memory of three nodes under clients that ask for too much, and whether a modest client suffers.
+// Measures the peak memory of three nodes under clients that ask for too much, and whether a second tenant suffers.
 //
 //	go -C benches/peaks run . -mib 256
 //	go -C benches/peaks run . -mib 256 -etcd
@@ -13,10 +13,12 @@ import (
 	"fmt"
 	"log"
 	"os"
-	"strings"
+	"regexp"
 	"sync"
 	"sync/atomic"
 	"time"
+
+	"meridian/benches/loopback"
 )
 
 const (
@@ -24,8 +26,6 @@ const (
 	batchRows   = 100
 	largeBytes  = 1_000_000
 	callTimeout = 5 * time.Second
-	// The longest wait for something that must happen.
-	waitMax = 5 * time.Minute
 )
 
 var (
@@ -35,11 +35,20 @@ var (
 	length      = flag.Duration("length", 15*time.Second, "length of each load")
 	connections = flag.Int("connections", 100, "clients that the 1,000 writers share")
 	putBytes    = flag.Int("put", largeBytes, "bytes in each put of the writers")
-	only        = flag.String("only", "", "run only the loads whose name has this text")
+	only        = flag.String("only", "", "run only the loads whose name matches this regular expression")
+	scanned     = flag.String("scan", "", "be the process of the load \"stopped process\", and scan the node with this address")
 )
 
 // load runs until its context ends.
 type load func(context.Context, *cluster)
+
+// step is one line of the output.
+type step struct {
+	name string
+	// Whether a follower returns beside the loads.
+	hasFollower bool
+	loads       []load
+}
 
 func must[T any](result T, err error) T {
 	if err != nil {
@@ -54,7 +63,7 @@ func insist(attempt func(context.Context) error) {
 		if err == nil {
 			return
 		}
-		if time.Since(began) > waitMax {
+		if time.Since(began) > loopback.Patience {
 			log.Panic(err)
 		}
 	}
@@ -101,10 +110,9 @@ func fill(nodes *cluster) {
 	insist(func(ctx context.Context) error { return writer.put(ctx, make([]byte, largeBytes), "large") })
 }
 
-// measure runs loads together, beside a client that puts and gets one byte.
+// measure runs loads together, beside a second tenant at each port.
 func measure(nodes *cluster, name string, loads ...load) {
-	modest := nodes.connect()
-	defer modest.close()
+	tenants := startTenants(nodes)
 	ctx, cancel := context.WithTimeout(context.Background(), *length)
 	defer cancel()
 
@@ -129,60 +137,55 @@ func measure(nodes *cluster, name string, loads ...load) {
 		}
 	})
 
-	var calls, failures int
-	put := func(ctx context.Context) error { return modest.put(ctx, []byte{1}, "small") }
-	get := func(ctx context.Context) error { return modest.get(ctx, "small") }
-	for ; running.Load() > 0; time.Sleep(100 * time.Millisecond) {
-		for _, call := range []func(context.Context) error{put, get} {
-			calls++
-			if err := withTimeout(call); err != nil {
-				if failures++; failures == 1 {
-					log.Print(err)
-				}
-			}
-		}
-	}
-
 	sampler.Wait()
-	fmt.Printf("%-20s peak %5d MiB of %d, %3d in sockets; %d of %d small calls failed\n",
-		name, peak.all, *limitMiB, peak.sockets, failures, calls)
+	fmt.Printf("%-20s peak %5d MiB of %d, %3d in sockets; %s\n", name, peak.all, *limitMiB, peak.sockets, tenants.stop())
 }
 
 func main() {
 	flag.Parse()
-	must(0, os.MkdirAll("../../target", 0o755))
-	dir := must(os.MkdirTemp("../../target", "peaks-"))
+	if *scanned != "" {
+		scanUntilKilled(*scanned)
+	}
+
+	wanted := must(regexp.Compile(*only))
+	dir := loopback.TempDir("peaks-")
 	defer os.RemoveAll(dir)
 	nodes := startCluster(dir)
-	defer nodes.stop()
+	defer nodes.Stop()
 	fill(nodes)
 
 	large := make([]byte, *putBytes)
 	scans := crowd(160, 160, func(ctx context.Context, c client) error { return c.scan(ctx, 2*time.Millisecond) })
 	writers := crowd(*connections, 1_000, func(ctx context.Context, c client) error { return c.put(ctx, large, "large") })
 	unread := crowd(10, 10, func(ctx context.Context, c client) error { return c.askWithoutReading(ctx, "large", 400) })
-	for _, one := range []struct {
-		name        string
-		hasFollower bool
-		loads       []load
-	}{
-		{"at rest", false, []load{func(context.Context, *cluster) { time.Sleep(time.Second) }}},
+	steps := []step{
+		{"at rest", false, []load{func(context.Context, *cluster) { time.Sleep(*length) }}},
 		{"slow scans", false, []load{scans}},
 		{"unread answers", false, []load{unread}},
 		{"large writers", false, []load{writers}},
-		{"returning follower", true, nil},
-		{"all at once", true, []load{scans, writers, unread}},
-	} {
-		if !strings.Contains(one.name, *only) {
+	}
+	if !*isEtcd {
+		steps = append(steps, stepsOfNeighbours...)
+	}
+	var all []load
+	for _, one := range steps[1:] {
+		all = append(all, one.loads...)
+	}
+
+	for _, one := range append(steps, step{"returning follower", true, nil}, step{"all at once", true, all}) {
+		if !wanted.MatchString(one.name) {
 			continue
 		}
 		if one.hasFollower {
 			// The others then purge the logs that it would need.
-			nodes.kill(follower)
+			nodes.Nodes[follower].Kill()
 			for range 3 {
 				fill(nodes)
 			}
-			one.loads = append(one.loads, func(context.Context, *cluster) { nodes.restart(follower) })
+			one.loads = append(one.loads, func(context.Context, *cluster) {
+				nodes.Restart(nodes.Nodes[follower])
+				nodes.AwaitReadiness(nodes.Nodes[follower])
+			})
 		}
 
 		// Lets the nodes return the memory of the step before.

@@ -4,15 +4,13 @@ package main
 
 import (
 	"context"
-	"fmt"
 	"io"
 	"os"
 	"path/filepath"
-	"strings"
 	"time"
 
 	etcd "go.etcd.io/etcd/client/v3"
-	"go.uber.org/zap"
+	"meridian/benches/loopback"
 )
 
 type etcdStore struct {
@@ -21,24 +19,9 @@ type etcdStore struct {
 }
 
 func startEtcd(all *nodes) store {
-	s := &etcdStore{nodes: all}
-	for range replicas {
-		s.addNode(replicas, "new")
-	}
-	s.client = must(etcd.New(etcd.Config{Endpoints: s.addresses[:replicas], DialTimeout: waitMax, Logger: zap.NewNop()}))
-	return s
-}
-
-func (s *etcdStore) addNode(members int, state string) {
-	var peers []string
-	for index, address := range s.seconds[:members] {
-		peers = append(peers, fmt.Sprintf("e%d=http://%s", index, address))
-	}
-
-	index := len(s.running)
-	s.start("etcd", strings.Fields(fmt.Sprintf(`--name e%d --listen-client-urls http://%[2]s --advertise-client-urls http://%[2]s
-		--listen-peer-urls http://%[3]s --initial-advertise-peer-urls http://%[3]s --initial-cluster %s --initial-cluster-state %s
-		--quota-backend-bytes 8589934592 --data-dir`, index, s.addresses[index], s.seconds[index], strings.Join(peers, ","), state))...)
+	all.Flags = "--quota-backend-bytes 8589934592"
+	all.StartEtcd(replicas)
+	return &etcdStore{all, loopback.Tenant{}.Connect(all.EtcdAddresses()...)}
 }
 
 func (s *etcdStore) put(ctx context.Context, key string) error {
@@ -67,7 +50,7 @@ func (s *etcdStore) upkeep() []upkeep {
 		must(s.client.Compact(ctx, must(s.client.Get(ctx, "k")).Header.Revision, etcd.WithCompactPhysical()))
 	}
 	hash := func() {
-		for _, address := range s.addresses[:replicas] {
+		for _, address := range s.EtcdAddresses()[:replicas] {
 			must(s.client.HashKV(ctx, address, 0))
 		}
 	}
@@ -88,7 +71,7 @@ func (s *etcdStore) upkeep() []upkeep {
 }
 
 func (s *etcdStore) save() {
-	file := must(os.Create(filepath.Join(s.dir, "backup")))
+	file := must(os.Create(filepath.Join(s.Dir, "backup")))
 	defer file.Close()
 	snapshot := must(s.client.SnapshotWithVersion(ctx)).Snapshot
 	defer snapshot.Close()
@@ -97,7 +80,7 @@ func (s *etcdStore) save() {
 }
 
 func (s *etcdStore) addMember() {
-	learner := must(s.client.MemberAddAsLearner(ctx, []string{"http://" + s.seconds[replicas]})).Member.ID
-	s.addNode(replicas+1, "existing")
-	await("the learner has caught up", func() bool { _, err := s.client.MemberPromote(ctx, learner); return err == nil })
+	learner := must(s.client.MemberAddAsLearner(ctx, []string{"http://" + s.Add().Second})).Member.ID
+	s.StartMember(replicas, "existing")
+	loopback.Await("the learner has caught up", func() bool { _, err := s.client.MemberPromote(ctx, learner); return err == nil })
 }

@@ -16,6 +16,8 @@ import (
 	"slices"
 	"sync"
 	"time"
+
+	"meridian/benches/loopback"
 )
 
 const (
@@ -93,7 +95,7 @@ func fill(prefix string, step int, write func(keys []string) error) {
 	for range 8 {
 		writers.Go(func() {
 			for batch := range batches {
-				await("a batch is written", func() bool { return write(batch) == nil })
+				loopback.Await("a batch is written", func() bool { return write(batch) == nil })
 			}
 		})
 	}
@@ -114,7 +116,7 @@ func massExpiry(writer func(end time.Time) func([]string) error, areGone func() 
 		}
 		time.Sleep(time.Until(end) - 2*time.Second)
 	}
-	return upkeep{"mass expiry", prepare, func() { await("the rows are gone", areGone) }}
+	return upkeep{"mass expiry", prepare, func() { loopback.Await("the rows are gone", areGone) }}
 }
 
 // measure times each call from when it was due, so a stall also counts for the calls that it delays.
@@ -173,8 +175,9 @@ func main() {
 
 	wanted := must(regexp.Compile(*only))
 
-	all := newNodes()
-	defer all.remove()
+	all := &nodes{loopback.Cluster{Dir: loopback.TempDir("stalls-")}}
+	defer os.RemoveAll(all.Dir)
+	defer all.Stop()
 	s := start(all)
 	fill("k", 1, s.putAll)
 

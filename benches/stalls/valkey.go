@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/valkey-io/valkey-go"
+	"meridian/benches/loopback"
 )
 
 type valkeyStore struct {
@@ -27,19 +28,20 @@ func startValkey(all *nodes) store {
 
 // addNode returns when the node has all rows.
 func (s *valkeyStore) addNode() {
-	index := len(s.running)
-	host, port, _ := strings.Cut(s.addresses[index], ":")
-	flags := []string{"--bind", host, "--port", port, "--save", "", "--appendonly", "yes", "--appendfsync", "always"}
+	index := len(s.Nodes)
+	node := s.Add()
+	host, port, _ := strings.Cut(node.Address, ":")
+	flags := []string{"valkey-server", "--bind", host, "--port", port, "--save", "", "--appendonly", "yes", "--appendfsync", "always"}
 	// A rewrite must not begin during another measurement.
 	flags = append(flags, "--auto-aof-rewrite-percentage", "0", "--repl-diskless-sync-delay", "0")
 	if index > 0 {
-		flags = append(append(flags, "--replicaof"), strings.Split(s.addresses[0], ":")...)
+		flags = append(append(flags, "--replicaof"), strings.Split(s.Nodes[0].Address, ":")...)
 	}
-	s.start("valkey-server", append(flags, "--dir")...)
+	s.Start(node, append(flags, "--dir", node.Folder)...)
 
-	await("the node answers", func() bool {
+	loopback.Await("the node answers", func() bool {
 		var err error
-		options := valkey.ClientOption{InitAddress: s.addresses[index : index+1], DisableCache: true, ForceSingleClient: true}
+		options := valkey.ClientOption{InitAddress: []string{node.Address}, DisableCache: true, ForceSingleClient: true}
 		s.clients[index], err = valkey.NewClient(options)
 		return err == nil
 	})
@@ -53,7 +55,7 @@ func (s *valkeyStore) send(ctx context.Context, node int, words ...string) valke
 }
 
 func (s *valkeyStore) awaitInfo(node int, line string) {
-	await(line, func() bool {
+	loopback.Await(line, func() bool {
 		info, err := s.send(ctx, node, "INFO").ToString()
 		return err == nil && strings.Contains(info, line)
 	})
