@@ -15,8 +15,8 @@ use parking_lot::Mutex;
 use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
 use tokio::time::Instant;
 
-/// Writes of up to this size have an allowance of their own, which large ones cannot use up.
-const SMALL_WRITE_BYTES: u64 = 16 << 10;
+/// Writes of up to each of these sizes have an allowance of their own, which larger ones cannot use up.
+const SMALL_WRITE_BYTES: [u64; 2] = [16 << 10, super::request_ledger::SMALL_CALL_BYTES];
 const SMALL_ALLOWANCE: u64 = 256 << 10;
 /// This many bytes of refused writes in one heartbeat are a crowd. If other nodes forward them, no budget here counts them.
 const CROWD_BYTES: u64 = 4 << 20;
@@ -54,25 +54,32 @@ pub(super) enum Shortage {
 struct Allowance {
     bytes_max: u64,
     admitted: u64,
-    /// The part of them in small writes.
-    small: u64,
+    /// The parts of them in small writes, by [`SMALL_WRITE_BYTES`].
+    small: [u64; 2],
 }
 
 impl Allowance {
     const fn of(bytes_max: u64) -> Self {
-        Self { bytes_max, admitted: 0, small: 0 }
+        Self { bytes_max, admitted: 0, small: [0; 2] }
     }
 
     /// A write that is larger than the whole allowance fits if it is the only one.
-    const fn fits(&self, more: u64) -> bool {
-        let is_exempt = more <= SMALL_WRITE_BYTES && self.small < SMALL_ALLOWANCE;
-        self.bytes_max > 0 && (self.admitted == 0 || self.admitted + more <= self.bytes_max || is_exempt)
+    fn fits(&self, more: u64) -> bool {
+        let is_exempt = || small_class(more).is_some_and(|class| self.small[class] < SMALL_ALLOWANCE);
+        self.bytes_max > 0 && (self.admitted == 0 || self.admitted + more <= self.bytes_max || is_exempt())
     }
 
-    const fn add(&mut self, more: u64) {
+    fn add(&mut self, more: u64) {
         self.admitted += more;
-        self.small += if more <= SMALL_WRITE_BYTES { more } else { 0 };
+        if let Some(class) = small_class(more) {
+            self.small[class] += more;
+        }
     }
+}
+
+/// The index in [`SMALL_WRITE_BYTES`] of a write with this size. `None`: it is large.
+fn small_class(bytes: u64) -> Option<usize> {
+    SMALL_WRITE_BYTES.iter().position(|bytes_max| bytes <= *bytes_max)
 }
 
 /// The memory of a node, and what the other nodes have told of theirs.
@@ -159,7 +166,7 @@ impl MemoryGuard {
     pub(super) fn measure(&self, uses: MemoryUse, stored: u64, replicas: u64, unanswered: u64) {
         let mut state = self.0.lock();
         state.reading = Reading { stored, log: uses.log, written: 0, replicas, ..state.reading };
-        state.own.small = 0;
+        state.own.small = [0; 2];
         state.measure(unanswered);
         if !state.verdict.is_peak {
             state.history_at_rest = uses.history;
@@ -453,6 +460,8 @@ mod tests {
         assert_eq!(guard.admit(MIB, 0, &members), Ok(()), "one large write fits");
         let small = (0..1_000).take_while(|_| guard.admit(1 << 10, 0, &members).is_ok()).count();
         assert_eq!(small, 256, "it leaves small ones their own allowance");
+        let medium = (0..1_000).take_while(|_| guard.admit(32 << 10, 0, &members).is_ok()).count();
+        assert_eq!(medium, 8);
         guard.keep_allowances(|node| node != NodeId(3));
         assert_eq!(guard.admit(MIB, 0, &members), Ok(()), "a dead node stops no write");
     }
