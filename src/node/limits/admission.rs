@@ -229,7 +229,8 @@ impl Admission {
 
     /// Sets what the node stores, divides the rest of its memory, and publishes how much of each budget is used.
     pub(crate) fn set_memory(&self, uses: MemoryUse, stored: u64, replicas: u64) {
-        self.memory.note_buffers(self.requests.used().0 + self.responses.used().0);
+        // A request that came and went between two heartbeats is still resident. It must not look like lasting memory.
+        self.memory.note_buffers(self.requests.take_peak_bytes() + self.responses.used().0);
         let unanswered = self.used.lock();
         self.memory.measure(uses, stored, replicas, unanswered.bytes);
         drop(unanswered);

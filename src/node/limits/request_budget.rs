@@ -91,6 +91,11 @@ impl RequestBudget {
         (ledger.shares.total(), ledger.bytes_max)
     }
 
+    /// The most bytes that were granted at once since the last call.
+    pub(super) fn take_peak_bytes(&self) -> u64 {
+        self.ledger.lock().shares.take_peak()
+    }
+
     /// Whether connections wait.
     #[must_use]
     pub fn is_exhausted(&self) -> bool {

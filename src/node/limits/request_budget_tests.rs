@@ -134,3 +134,10 @@ proptest! {
         prop_assert_eq!((budget.used().0, budget.is_exhausted()), (0, false));
     }
 }
+
+#[tokio::test]
+async fn a_request_between_two_heartbeats_counts_for_the_next_one() {
+    let budget = RequestBudget::new(24 << 20);
+    drop(budget.account().receive(8 << 20));
+    assert_eq!([budget.take_peak_bytes(), budget.take_peak_bytes()], [8 << 20, 0]);
+}

@@ -24,6 +24,8 @@ pub(super) struct RequestShares {
     held: BTreeMap<ShareOwner, u64>,
     held_sum: u64,
     small_calls: u64,
+    /// The highest total since [`Self::take_peak`].
+    peak: u64,
 }
 
 impl RequestShares {
@@ -42,6 +44,13 @@ impl RequestShares {
             *self.held.entry(owner).or_default() += bytes;
             self.held_sum += bytes;
         }
+        self.peak = self.peak.max(self.total());
+    }
+
+    /// The highest total since the last call.
+    pub(super) const fn take_peak(&mut self) -> u64 {
+        let total = self.total();
+        std::mem::replace(&mut self.peak, total)
     }
 
     pub(super) fn subtract(&mut self, owner: ShareOwner, bytes: u64) {

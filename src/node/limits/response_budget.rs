@@ -193,6 +193,18 @@ impl ResponseBudget {
         self.exhausted().is_none()
     }
 
+    /// The longest row that a get may copy now. A client that reads its answers is not held up by those that do not, as long as
+    /// its call is small.
+    #[must_use]
+    pub fn row_bytes_max(&self) -> u64 {
+        let holds_little = || self.whole.is_some() && self.used.load(Ordering::Relaxed) < SMALL_RESPONSE_BYTES;
+        match self.has_room() {
+            true => u64::MAX,
+            false if holds_little() => super::request_ledger::SMALL_CALL_BYTES,
+            false => SMALL_RESPONSE_BYTES,
+        }
+    }
+
     /// Waits until there is room, for at most half of the time until `deadline`.
     ///
     /// # Errors

@@ -100,7 +100,7 @@ impl Call<'_> {
         }
         let info = batch::read_field(info);
         let mut locks = self.read_locks(point, false);
-        let row_bytes_max = if self.answers.has_room() { u64::MAX } else { SMALL_RESPONSE_BYTES };
+        let row_bytes_max = self.answers.row_bytes_max();
         let start = out.len();
         let put = |(at, request): (usize, &op::Request)| {
             prefetch(store, requests, at);

@@ -71,7 +71,7 @@ impl Call<'_> {
         };
         let mut locks = self.read_locks(&point, keys.len() == 1);
         let (mut rows, info) = loop {
-            let row_bytes_max = if self.answers.has_room() { u64::MAX } else { SMALL_RESPONSE_BYTES };
+            let row_bytes_max = self.answers.row_bytes_max();
             let (rows, info) =
                 self.read_store(&point, |store| look_up(store, point.at, &mut locks, &keys, row_bytes_max));
             if !rows.is_empty() {

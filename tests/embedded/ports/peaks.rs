@@ -367,6 +367,18 @@ async fn a_large_row_of_another_node_waits_for_memory_and_a_small_one_does_not()
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_library_that_reads_its_answers_gets_a_medium_row_beside_the_unread_answers_of_others() {
+    let _time = virtual_time();
+    let (cluster, node) = crowded().await;
+    let rows = cluster.client().await.keyspace("default");
+    let mut held = node.response_budget().hold();
+    held.set(10 * MIB);
+
+    rows.get("medium").deadline(SECOND).await.unwrap().unwrap();
+    rows.get("large").deadline(SECOND).await.unwrap_err();
+}
+
+#[tokio::test(start_paused = true)]
 async fn small_writes_go_on_while_a_waiting_crowd_keeps_the_process_above_its_ceiling() {
     let _time = virtual_time();
     let (cluster, node) = crowded().await;
