@@ -18,6 +18,7 @@
 //! | `damage`, `source` | describe changed bytes; read a file past the page cache |
 //! | [`aside`] | keeps the files of damaged replicas for a while |
 //! | `waits` | tells a disk that hangs from a slow one |
+//! | `freeing` | frees large dead files in steps |
 //! | `pacing` | makes background writes pause, so that the log has the disk for most of the time |
 //!
 //! Invariants:
@@ -32,6 +33,7 @@ pub mod aside;
 mod damage;
 mod extent;
 mod folders;
+mod freeing;
 pub mod inventory;
 pub mod memory;
 mod pacing;

@@ -25,6 +25,12 @@ impl From<File> for Source {
     }
 }
 
+impl AsRef<File> for Source {
+    fn as_ref(&self) -> &File {
+        &self.file
+    }
+}
+
 impl Source {
     pub(crate) fn cached(path: &Path) -> io::Result<Self> {
         File::open(path).map(Self::from)

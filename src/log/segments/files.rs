@@ -20,6 +20,7 @@
 
 use super::{
     super::{
+        freeing,
         inventory::Inventory,
         pacing,
         reserve::{Reserve, is_full, write_zeros},
@@ -376,9 +377,16 @@ impl Files {
             && let Some(path) = self.growing.take().map(|(path, _)| path).or_else(|| self.spares.pop())
         {
             self.had_surplus = true;
-            #[cfg(test)]
-            self.trace.remove(&path);
-            discard(&path, self.reserve.as_deref());
+            self.remove_spare(&path);
+        }
+    }
+
+    /// Removes a spare file whose space is not needed at once. Another thread frees its blocks.
+    fn remove_spare(&self, path: &Path) {
+        #[cfg(test)]
+        self.trace.remove(path);
+        if self.is_scarce || !freeing::remove_in_steps(path) {
+            discard(path, self.reserve.as_deref());
         }
     }
 
@@ -463,7 +471,7 @@ impl Files {
             let path = path_of(&self.dir, *oldest.key());
             // If there are enough spare files, the segment replaces one of them.
             let replaced = if self.spares.len() < SPARES_MAX { None } else { self.spares.pop() };
-            let spare = replaced.unwrap_or_else(|| self.dir.join(format!("{SPARE_FILE}-{}", oldest.key())));
+            let spare = self.dir.join(format!("{SPARE_FILE}-{}", oldest.key()));
             #[cfg(test)]
             self.trace.rename(&path, &spare);
             if let Some(inventory) = &self.inventory {
@@ -473,6 +481,7 @@ impl Files {
             self.dir_handle.sync_all()?;
             self.spares.push(spare);
             oldest.remove();
+            replaced.into_iter().for_each(|path| self.remove_spare(&path));
             self.spare_failed = false;
             if self.is_scarce {
                 self.give_up_spares();

@@ -19,6 +19,7 @@
 
 use super::{Content, SnapshotHandle, SnapshotStore, SnapshotWriter};
 use crate::{
+    freeing::{self, Dying, Reading},
     inventory::Inventory,
     pacing::sync_and_pause,
     reserve::{self, Reserve},
@@ -129,8 +130,8 @@ impl FileSnapshots {
     fn open_latest(&self, path: &Path, open: fn(&Path) -> io::Result<Source>) -> io::Result<Option<SnapshotHandle>> {
         let reader = Arc::downgrade(&self.readers);
         self.inventory.check_file(path)?;
-        match open(path) {
-            Ok(file) => FileContent::open(file, path, reader).map(Some),
+        match Reading::open(|| open(path)) {
+            Ok(opened) => FileContent::open(opened, path, reader).map(Some),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(at(path, error)),
         }
@@ -179,11 +180,15 @@ impl SnapshotStore for FileSnapshots {
 
     fn remove(&self, group: PartitionId, replica: ReplicaId) -> io::Result<()> {
         self.inventory.remove(&self.path(group, replica));
+        let dying = Dying::open(&self.path(group, replica));
         match fs::remove_file(self.path(group, replica)) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            Err(error) => Err(error),
-            Ok(()) => File::open(&self.dir)?.sync_all(),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+            removed => removed?,
         }
+
+        File::open(&self.dir)?.sync_all()?;
+        dying.into_iter().for_each(Dying::free);
+        Ok(())
     }
 
     fn list(&self) -> io::Result<Vec<(PartitionId, ReplicaId)>> {
@@ -312,7 +317,8 @@ impl FileWriter {
         self.file.sync_all()?;
         self.inventory.ensure_whole()?;
         // After the exchange, `unfinished` is the last snapshot, which may have readers. So `drop` must not overwrite it.
-        let (reserve, file) = (self.reserve.take().filter(|_| self.piece_bytes > 0), self.file.try_clone()?);
+        let reserve = self.reserve.take().filter(|_| self.piece_bytes > 0);
+        let opened = Reading::open(|| self.file.try_clone().map(Source::from))?;
         let reader = Arc::downgrade(&self.readers);
         if let Some(reserve) = reserve {
             reserve::exchange(&self.unfinished, &self.path)?;
@@ -321,18 +327,25 @@ impl FileWriter {
                 reserve.discard(&self.unfinished);
             }
         } else {
+            let replaced = Dying::open(&self.path);
             fs::rename(&self.unfinished, &self.path)?;
             if let Some(dir) = self.path.parent() {
                 File::open(dir)?.sync_all()?;
             }
+            replaced.into_iter().for_each(Dying::free);
         }
         self.inventory.add(&self.path, 0);
-        FileContent::open(file.into(), &self.path, reader)
+        FileContent::open(opened, &self.path, reader)
     }
 }
 
 impl Drop for FileWriter {
     fn drop(&mut self) {
+        // A piece of the reserve may have been exchanged for the last snapshot.
+        if self.piece_bytes == 0 && freeing::remove_in_steps(&self.unfinished) {
+            return;
+        }
+
         // If removing the file fails, the next start of the node removes it.
         match &self.reserve {
             Some(reserve) => reserve.discard(&self.unfinished),
@@ -346,11 +359,12 @@ pub(super) struct FileContent {
     path: PathBuf,
     id: u64,
     _reader: Weak<()>,
+    _reading: Reading,
 }
 
 impl FileContent {
     /// Checks header, length and metadata. The content is checked when it is read.
-    fn open(file: Source, path: &Path, reader: Weak<()>) -> io::Result<SnapshotHandle> {
+    fn open((file, reading): (Source, Reading), path: &Path, reader: Weak<()>) -> io::Result<SnapshotHandle> {
         let mut head = [0; HEADER_BYTES];
         file.read_exact_at(&mut head, 0).map_err(|error| at(path, error))?;
         let number = |from: usize| u32::from_le_bytes([head[from], head[from + 1], head[from + 2], head[from + 3]]);
@@ -371,7 +385,7 @@ impl FileContent {
         if actual != total {
             return Err(corrupt(path, actual.min(total), &format!("{actual} bytes instead of {total}")));
         }
-        let content = Self { file, path: path.to_owned(), id, _reader: reader };
+        let content = Self { file, path: path.to_owned(), id, _reader: reader, _reading: reading };
         let (meta, crc) = content.checked(meta_at, meta_len as usize)?;
         if crc != meta_crc(id, &meta) {
             return Err(corrupt(path, meta_at, "metadata checksum"));
@@ -498,15 +512,16 @@ mod tests {
     fn a_handle_can_be_read_after_its_snapshot_is_replaced_or_removed() {
         let (_dir, stores) = stores();
         for store in &stores {
-            let (one, two) = (content(5_000, 1), content(6_000, 2));
-            let first = put(store.as_ref(), &one, 512, "one");
-            put(store.as_ref(), &two, 512, "two");
-            assert_eq!(read_all(&first, 999).unwrap(), one);
+            // Large enough to be freed in steps.
+            let (one, two) = (content(3_000_000, 1), content(4_000_000, 2));
+            let first = put(store.as_ref(), &one, CHUNK_BYTES, "one");
+            put(store.as_ref(), &two, CHUNK_BYTES, "two");
+            assert_eq!(read_all(&first, 99_999).unwrap(), one);
             let second = store.latest(G, R).unwrap().unwrap();
             store.remove(G, R).unwrap();
             store.remove(G, R).unwrap();
             assert!(store.latest(G, R).unwrap().is_none());
-            assert_eq!(read_all(&second, 999).unwrap(), two);
+            assert_eq!(read_all(&second, 99_999).unwrap(), two);
         }
     }
 
