@@ -20,6 +20,7 @@
 //!   virtual machine was cloned. A generator inside of the process would be copied with its state. Then two programs could
 //!   make equal ids, and each would take the lock of the other for its own.
 
+pub mod long_steps;
 pub mod names;
 pub mod net;
 pub mod os;
@@ -32,6 +33,7 @@ mod virtual_time;
 pub use stripes::Stripes;
 pub use virtual_time::{VirtualTime, clock};
 
+use long_steps::CodePlace;
 use parking_lot::Mutex;
 use rand::{
     Rng, SeedableRng,
@@ -41,6 +43,7 @@ use std::{
     collections::BTreeMap,
     convert::Infallible,
     future::Future,
+    panic::Location,
     pin::Pin,
     sync::{
         Arc,
@@ -133,11 +136,11 @@ impl Scope {
 
     /// Runs `future` as part of this scope.
     pub fn run<F: Future>(self: &Arc<Self>, future: F) -> impl Future<Output = F::Output> + use<F> {
-        self.member(future)
+        self.member(future, None)
     }
 
-    fn member<F: Future>(self: &Arc<Self>, future: F) -> Member<F> {
-        Member { scope: Arc::clone(self), place: None, future: SCOPE.scope(Arc::clone(self), future) }
+    fn member<F: Future>(self: &Arc<Self>, future: F, spawned_at: Option<CodePlace>) -> Member<F> {
+        Member { scope: Arc::clone(self), place: None, spawned_at, future: SCOPE.scope(Arc::clone(self), future) }
     }
 
     /// Runs `f` as part of this scope: tasks that it spawns belong to this scope.
@@ -229,6 +232,8 @@ pin_project_lite::pin_project! {
         scope: Arc<Scope>,
         // Its place in the order of woken tasks, during a pause.
         place: Option<u64>,
+        // `None` for a future inside of another task.
+        spawned_at: Option<CodePlace>,
         #[pin]
         future: TaskLocalFuture<Arc<Scope>, F>,
     }
@@ -243,7 +248,12 @@ impl<F: Future> Future for Member<F> {
             return Poll::Pending;
         }
         *this.place = None;
-        this.future.poll(cx)
+
+        let Some(spawned_at) = *this.spawned_at else { return this.future.poll(cx) };
+        long_steps::begin_poll();
+        let polled = this.future.poll(cx);
+        long_steps::end_poll(spawned_at);
+        polled
     }
 }
 
@@ -277,7 +287,7 @@ where
 fn spawn_boxed<T: Send + 'static>(future: Pin<Box<dyn Future<Output = T> + Send>>) -> JoinHandle<T> {
     match scope() {
         Some(scope) => {
-            let handle = tokio::spawn(scope.member(future));
+            let handle = tokio::spawn(scope.member(future, Some(Location::caller())));
             scope.add(handle.abort_handle());
             handle
         }
@@ -287,10 +297,14 @@ fn spawn_boxed<T: Send + 'static>(future: Pin<Box<dyn Future<Output = T> + Send>
 
 /// Runs work that keeps its thread for long. Other tasks move to another thread meanwhile, if the runtime has threads.
 pub fn blocking<T>(work: impl FnOnce() -> T) -> T {
-    match tokio::runtime::Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
+    let result = match tokio::runtime::Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
         Ok(tokio::runtime::RuntimeFlavor::MultiThread) => tokio::task::block_in_place(work),
         _ => work(),
-    }
+    };
+
+    // No other task has waited for this work.
+    long_steps::begin_poll();
+    result
 }
 
 /// Lets the tasks run that are ready now. Unlike tokio's `yield_now`, it does not wait for a look at the sockets, so it

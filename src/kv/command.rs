@@ -2,7 +2,7 @@
 //! encoding.
 //!
 //! One command carries a batch of writes of many clients, and each write gets its own reply. The first byte is the
-//! format, the second holds flags (none yet). A reader refuses a format or flag that it does not know.
+//! format, the second holds flags. A reader refuses a format or flag that it does not know.
 //!
 //! Invariant: [`Entry::decode`] returns the command that [`Command::encode`] was given. Its keys and values are slices
 //! of the decoded buffer.
@@ -15,12 +15,15 @@ use super::extra::Hold;
 use super::item::{Action, ITEM_HEAD_MAX, Item, WriteId, decode_items, encode_items};
 use super::lock::TransactionId;
 use super::step::{Phase, Step};
+use super::upkeep_quota::UpkeepQuota;
 use bytes::Bytes;
 use meridian_base::key::{Span, Tokens, Version};
 use prost::Message as _;
 
 /// The format that [`Command::encode`] writes.
 const COMMAND_FORMAT: u8 = 1;
+/// Flag: the rows and bytes of an [`UpkeepQuota`] follow the stamp. Needs feature level 8.
+const HAS_QUOTA: u8 = 1;
 
 /// The content of one Raft entry: writes that are applied in order, each with its own reply.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -39,6 +42,8 @@ pub struct Entry {
     /// One for each write; 0 for a write without a session. If a client uses one sequence for two different writes,
     /// their fingerprints differ, and the second write is refused.
     pub(super) fingerprints: Vec<u64>,
+    /// `None` in the entries of older releases.
+    pub(super) quota: Option<UpkeepQuota>,
 }
 
 /// One write of one client.
@@ -197,7 +202,7 @@ const OP_ETCD: u8 = 11;
 const WRITES_RESERVED_MAX: usize = 1024;
 
 /// Most bytes of a command besides its writes.
-const COMMAND_HEAD_MAX: usize = 2 + 8 + VARINT_BYTES_MAX;
+const COMMAND_HEAD_MAX: usize = 2 + 8 + 3 * VARINT_BYTES_MAX;
 /// Most bytes of a write besides its items or span: flags, session, tag, count.
 const WRITE_HEAD_MAX: usize = 1 + 16 + 8 + 2 * VARINT_BYTES_MAX + 1 + VARINT_BYTES_MAX;
 /// Most bytes of a span and tokens besides the keys.
@@ -206,13 +211,27 @@ const RANGE_HEAD_MAX: usize = 2 * VARINT_BYTES_MAX + 2 + 16;
 const HOLD_BYTES_MAX: usize = size_of::<u64>() + VARINT_BYTES_MAX;
 
 impl Command {
-    /// Encodes the command.
+    /// Encodes the command without a quota, as all releases can read it.
     #[must_use]
     pub fn encode(&self) -> Bytes {
-        let bytes_max = COMMAND_HEAD_MAX + self.writes.iter().map(Write::bytes_max).sum::<usize>();
-        let mut out = Vec::with_capacity(bytes_max);
-        out.extend_from_slice(&[COMMAND_FORMAT, 0]);
+        self.encode_with(None)
+    }
+
+    /// Encodes the command. A quota needs feature level 8. The entry may remove `base`, and twice as much as it writes, so
+    /// that expiry keeps up with any rate of writes.
+    #[must_use]
+    pub fn encode_with(&self, base: Option<UpkeepQuota>) -> Bytes {
+        let written_bytes = self.writes.iter().map(Write::bytes_max).sum::<usize>();
+        let mut out = Vec::with_capacity(COMMAND_HEAD_MAX + written_bytes);
+        out.extend_from_slice(&[COMMAND_FORMAT, if base.is_some() { HAS_QUOTA } else { 0 }]);
         put_u64(&mut out, self.stamp);
+
+        if let Some(base) = base {
+            let written_rows = self.writes.iter().map(|write| write.op.items().len()).sum::<usize>();
+            put_varint(&mut out, base.rows.saturating_add(2 * written_rows as u64));
+            put_varint(&mut out, base.bytes.saturating_add(2 * written_bytes as u64));
+        }
+
         put_varint(&mut out, self.writes.len() as u64);
         for write in &self.writes {
             write.encode(&mut out);
@@ -228,6 +247,12 @@ impl Entry {
         self.command.stamp
     }
 
+    /// Whether the entry has no writes.
+    #[must_use]
+    pub const fn is_empty(&self) -> bool {
+        self.command.writes.is_empty()
+    }
+
     /// Decodes an entry. Its keys and values are slices of `bytes`.
     ///
     /// # Errors
@@ -239,10 +264,16 @@ impl Entry {
         if reader.u8()? != COMMAND_FORMAT {
             return reader.fail("a command of an unknown format");
         }
-        if reader.u8()? != 0 {
+        let flags = reader.u8()?;
+        if flags & !HAS_QUOTA != 0 {
             return reader.fail("a command with unknown flags");
         }
         let stamp = reader.u64()?;
+        let quota = match flags & HAS_QUOTA {
+            0 => None,
+            _ => Some(UpkeepQuota { rows: reader.varint()?, bytes: reader.varint()? }),
+        };
+
         let count = reader.count()?;
         let room = count.min(WRITES_RESERVED_MAX);
         let (mut writes, mut fingerprints) = (Vec::with_capacity(room), Vec::with_capacity(room));
@@ -259,7 +290,7 @@ impl Entry {
             writes.push(Write { session, op });
         }
         reader.end()?;
-        Ok(Self { command: Command { stamp, writes }, fingerprints })
+        Ok(Self { command: Command { stamp, writes }, fingerprints, quota })
     }
 }
 

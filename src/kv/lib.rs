@@ -11,6 +11,7 @@
 //! | file | what it is |
 //! |---|---|
 //! | `codec` | encodes and decodes integers, byte strings and spans |
+//! | `upkeep_quota` | how many expired rows an entry may remove |
 //! | `table/` | the ordered map of rows |
 //! | `bounds` | which keys the partition owns |
 //! | `condition` | what must hold for a row |
@@ -92,6 +93,7 @@ mod store;
 mod table;
 #[cfg(test)]
 mod tests;
+mod upkeep_quota;
 mod vote;
 
 pub use bounds::NotOwned;
@@ -119,3 +121,4 @@ pub use store::{
     OpenTransaction, Page, PastPage, SCAN_EXAMINED_MAX, ScanSpec, ScannedRow, Store, StoreConfig, end_transactions,
 };
 pub use table::{Change as RowChange, Expiry, Garbage, PREFETCH_ROWS_MAX, Position, Row, RowRef, Scrubbed};
+pub use upkeep_quota::UpkeepQuota;

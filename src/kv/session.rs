@@ -28,9 +28,10 @@
 use super::codec::{DecodeError, Reader, mix, put_u64, put_varint};
 use super::item::WriteId;
 use super::reply::{self, Answer, Effect, Refusal};
+use super::upkeep_quota::UpkeepQuota;
 use meridian_base::plant::{Bug, planted};
 use meridian_base::{
-    invariant,
+    effort, invariant,
     key::{Version, version_at},
 };
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -273,14 +274,19 @@ impl Sessions {
         self.by_use.first().map(|(last_used, _)| *last_used)
     }
 
-    /// Forgets clients that have not written for too long.
-    pub(super) fn expire(&mut self, now: Version) {
+    /// Forgets clients that have not written for too long. Returns whether the quota was too small for all of them.
+    pub(super) fn expire(&mut self, now: Version, mut quota: UpkeepQuota) -> bool {
         while let Some((last_used, id)) = self.by_use.first().copied() {
             if last_used.saturating_add(version_at(self.limits.idle_ms_max)) >= now {
-                return;
+                return false;
             }
+            if !quota.is_left() {
+                return true;
+            }
+            quota.take(self.clients[&id].bytes);
             self.evict(id);
         }
+        false
     }
 
     /// Adds the clients of a neighbouring partition that is merged into this one. Afterwards no write that either side
@@ -362,6 +368,7 @@ impl Sessions {
         self.by_use.remove(&(client.last_used, id));
         self.horizon = self.horizon.max(client.opened);
         self.totals.bytes -= client.bytes;
+        effort::spend(client.bytes.max(effort::ROW_BYTES_MIN));
         for remembered in &client.answers {
             self.totals.digest = self.totals.digest.wrapping_sub(remembered.digest(id));
         }

@@ -177,6 +177,7 @@ impl Node {
             liveness: liveness.clone(),
             admission: Arc::clone(&admission),
             proposer: Proposer::start(),
+            feature_level: endpoint.feature_level().clone(),
         };
         let feature_level = endpoint.feature_level().clone();
         let new_children = NewChildren::new(Arc::clone(&follow_map), Arc::clone(&reconcile), feature_level);

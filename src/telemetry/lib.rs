@@ -63,6 +63,9 @@ catalogue! {
     RAFT_PROPOSE_TO_APPLY_SECONDS: histogram = "meridian_raft_propose_to_apply_seconds";
     /// Time to write and sync records of the log. No write is answered before that.
     LOG_SYNC_SECONDS: histogram = "meridian_log_sync_seconds";
+    /// Steps that kept a worker thread or the lock of a partition for over 10 ms. Label `place`: a line of the source code.
+    /// A node that is short of CPU has them at many places.
+    LONG_STEPS_TOTAL: counter = "meridian_long_steps_total";
     /// Client writes in one log entry.
     WRITE_BATCH_ITEMS: histogram = "meridian_write_batch_items";
     /// Reads served, by `consistency` and `role`.
@@ -230,7 +233,12 @@ pub fn install_metrics() -> &'static PrometheusHandle {
 /// All metrics, in the text format of Prometheus.
 #[must_use]
 pub fn render_metrics() -> String {
-    install_metrics().render() + &histograms::render() + &links::render() + &process::render()
+    let recorder = install_metrics();
+    for (place, count) in meridian_env::long_steps::counts() {
+        counter!(LONG_STEPS_TOTAL, "place" => format!("{}:{}", place.file(), place.line())).absolute(count);
+    }
+
+    recorder.render() + &histograms::render() + &links::render() + &process::render()
 }
 
 fn describe(metric: &Metric) {

@@ -82,6 +82,7 @@ pub(crate) fn trials() -> Vec<Trial> {
         replica_counts::SCENARIOS,
         restarts::SCENARIOS,
         room::SCENARIOS,
+        room::upkeep::SCENARIOS,
         timings::SCENARIOS,
         upgrades::SCENARIOS,
     ]

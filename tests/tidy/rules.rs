@@ -49,6 +49,7 @@ const LABELS: &[&str] = &[
     "outcome",
     "part",
     "peer",
+    "place",
     "reason",
     "role",
     "state",

@@ -37,6 +37,11 @@ pub(crate) fn time_with_sleep() -> Duration {
     read_clock(ClockId::Boottime)
 }
 
+/// A time that is cheap to read, and moves with the ticks of the kernel.
+pub(crate) fn coarse_time() -> Duration {
+    read_clock(ClockId::MonotonicCoarse)
+}
+
 /// Only `/proc/meminfo` is asked, because containers can have one of their own.
 pub(super) const fn memory_without_proc() -> Option<u64> {
     None

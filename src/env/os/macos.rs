@@ -28,6 +28,10 @@ pub(crate) fn time_with_sleep() -> Duration {
     read_clock(ClockId::Monotonic)
 }
 
+pub(crate) fn coarse_time() -> Duration {
+    time_with_sleep()
+}
+
 /// Unknown.
 #[must_use]
 pub const fn processor_model() -> Option<String> {

@@ -18,6 +18,10 @@ pub(crate) fn time_with_sleep() -> Duration {
     FIRST_READING.elapsed()
 }
 
+pub(crate) fn coarse_time() -> Duration {
+    time_with_sleep()
+}
+
 /// Only nodes ask for it.
 pub(crate) const fn cpu_time() -> Duration {
     Duration::ZERO

@@ -60,19 +60,20 @@ impl Store {
     /// # Panics
     /// If `index` is not higher than that of every entry applied before: an entry must not be applied twice.
     pub fn apply(&mut self, index: u64, entry: &Entry) -> Vec<Reply> {
-        let Entry { command, fingerprints } = entry;
+        let Entry { command, fingerprints, quota } = entry;
         assert_eq!(command.writes.len(), fingerprints.len(), "each write has a fingerprint");
         self.advance(index);
+
         // The next version will be one higher than `last_version`, and must be at least the stamp.
         let before_stamp = command.stamp.saturating_sub(1);
         let last_version = self.state.last_version;
         self.state.last_version =
             if planted(Bug::VersionsGoBack) { before_stamp } else { last_version.max(before_stamp) };
-        self.state.sessions.expire(self.state.last_version);
         self.entry_ms = command.stamp >> VERSION_COUNTER_BITS;
         self.reply_room = ETCD_REPLY_BYTES_MAX;
         let rows_before = self.state.table.digest();
-        self.remove_ended();
+        self.remove_due(*quota);
+
         let mut replies = Vec::with_capacity(command.writes.len());
         let chunks = command.writes.chunks(PREFETCH_ROWS_MAX).zip(fingerprints.chunks(PREFETCH_ROWS_MAX));
         for (writes, fingerprints) in chunks {
@@ -85,7 +86,9 @@ impl Store {
                 writes.iter().zip(fingerprints).map(|(write, fingerprint)| self.apply_write(write, *fingerprint)),
             );
         }
+
         self.state.trim_history(last_version);
+        self.state.table.end_step();
         invariant!(self.state.last_version >= last_version, "the time of a partition only rises");
         invariant!(self.sealed().is_none() || self.state.table.digest() == rows_before, "sealed rows do not change");
         self.audit_if_due();

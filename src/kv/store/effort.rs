@@ -1,7 +1,7 @@
 //! Estimates how many rows an entry will visit, besides those that it contains. The node applies a long entry on a thread of its own.
 //!
 //! An estimate depends on the history of the replica, so it must not decide what an entry does. Rows that expire, and changes that
-//! the store of etcd's API has compacted, are left out: each entry removes a bounded number of them.
+//! an entry with a quota or the store of etcd's API forgets, are left out: each entry removes a bounded number of them.
 
 use super::Store;
 use crate::{
@@ -10,7 +10,7 @@ use crate::{
     step::Phase,
     table::History,
 };
-use meridian_base::key::{Span, Version};
+use meridian_base::key::Span;
 
 impl Store {
     /// The rows, and the changes that are remembered. The difference says how many of them an entry has removed.
@@ -23,7 +23,7 @@ impl Store {
     /// the history is shrunk afterwards.
     #[must_use]
     pub fn rows_to_visit(&self, entry: &Entry, history_bytes_max: u64, most: u64) -> u64 {
-        let mut rows = self.changes_to_forget(entry.command.stamp, history_bytes_max, most);
+        let mut rows = self.changes_to_forget(entry, history_bytes_max, most);
         for write in &entry.command.writes {
             if rows > most {
                 break;
@@ -35,7 +35,8 @@ impl Store {
                     Phase::Prepare(prepare) => self.rows_to_check(&prepare.checks),
                     _ => 0,
                 },
-                // A change of the holds can end the whole history.
+                Op::Hold { .. } | Op::Release { .. } if entry.quota.is_some() => 0,
+                // A change of the holds can make the whole history needless.
                 Op::Hold { .. } | Op::Release { .. } => self.rows_and_changes() - self.rows(),
                 // The first write of a restored store reads all its rows.
                 Op::Etcd(command) => self.etcd().map_or_else(
@@ -56,9 +57,10 @@ impl Store {
         checks.ranges.iter().map(|range| self.rows_in(&range.span)).sum()
     }
 
-    fn changes_to_forget(&self, stamp: Version, bytes_max: u64, most: u64) -> u64 {
+    fn changes_to_forget(&self, entry: &Entry, bytes_max: u64, most: u64) -> u64 {
         let Some((extra, history)) = self.state.extra.as_ref().zip(self.state.table.history()) else { return 0 };
-        let until = extra.held_after(stamp.max(self.state.last_version)).filter(|_| extra.etcd.is_none());
+        let is_bounded = extra.etcd.is_some() || entry.quota.is_some();
+        let until = extra.held_after(entry.command.stamp.max(self.state.last_version)).filter(|_| !is_bounded);
         history.count_needless(until.unwrap_or(0), bytes_max, most)
     }
 }

@@ -1,8 +1,8 @@
 //! Removes the rows whose time to live has ended, and tells leaders when a row, a session or a change in the history is due.
 //!
-//! The log is the clock: a row ends with the first entry whose stamp is not below its end. All replicas apply the same
-//! entries, so they remove the same rows at the same place in the log. If no write comes, the leader proposes an empty
-//! entry (`node::expiry`).
+//! The log is the clock: a row ends with the first entry whose stamp is not below its end, and whose [`UpkeepQuota`] reaches
+//! it. All replicas apply the same entries, so they remove the same rows at the same place in the log. If no write comes, the
+//! leader proposes an empty entry (`node::expiry`).
 //!
 //! Each entry also forgets idle sessions and old changes. These need not go on time, so they become due with a delay. One
 //! empty entry then removes all that have ended meanwhile.
@@ -21,13 +21,10 @@ use crate::{
     state::State,
     step::{Phase, Step},
     table::Expiry,
+    upkeep_quota::UpkeepQuota,
 };
 use bytes::Bytes;
 use meridian_base::key::{VERSION_COUNTER_BITS, Version, token};
-
-/// Most rows that one entry removes because their time has come. The next entry removes more. This number is part of the
-/// format: replicas with different numbers would have different rows.
-pub(crate) const ENDED_ROWS_MAX: usize = 4_096;
 
 /// A session or a change is due when it is older than its time by this part of that time: five minutes for an hour.
 const DELAY_PART: u64 = 12;
@@ -41,20 +38,44 @@ fn due_ms(since: Version, kept_ms: u64) -> u64 {
 }
 
 impl Store {
-    /// Removes the rows that have ended at the time of the entry that is being applied. They get a version of their own,
-    /// below those of the entry's writes.
-    pub(super) fn remove_ended(&mut self) {
-        let next_ms = self.state.table.next_end_ms();
-        if next_ms == 0 || self.entry_ms < next_ms || self.state.bounds.sealed().is_some() {
-            return;
+    /// Removes the sessions and rows that are due at the entry that is being applied. With a quota, the entry also leaves most
+    /// of its compaction and of its history to [`Store::tidy`].
+    pub(super) fn remove_due(&mut self, quota: Option<UpkeepQuota>) {
+        let now = self.state.last_version;
+        let has_idle_sessions = self.state.sessions.expire(now, quota.unwrap_or(UpkeepQuota::UNSTATED_SESSIONS));
+
+        if quota.is_some() {
+            self.state.table.begin_step();
         }
+        let has_expired_rows = self.remove_ended(quota.unwrap_or(UpkeepQuota::UNSTATED_ROWS));
+        self.state.table.begin_writes();
+
+        self.has_expiry_backlog = has_idle_sessions || has_expired_rows;
+    }
+
+    /// Removes the rows that have expired. They get a version of their own, below those of the entry's writes. Returns whether
+    /// the quota was too small for all of them.
+    fn remove_ended(&mut self, mut quota: UpkeepQuota) -> bool {
+        let is_due = |store: &Self| store.next_row_end_ms().is_some_and(|next_ms| next_ms <= store.entry_ms);
+        if !is_due(self) {
+            return false;
+        }
+
         let State { table, records, .. } = &mut self.state;
-        let keys = table.ended(self.entry_ms, ENDED_ROWS_MAX, |key| records.holder(Keys::One(key)).is_some());
-        if keys.is_empty() {
-            return;
+        let keys = table.ended(self.entry_ms, &mut quota, |key| records.holder(Keys::One(key)).is_some());
+        if !keys.is_empty() {
+            let version = self.next_version();
+            self.state.table.remove_each(&keys, version);
         }
-        let version = self.next_version();
-        self.state.table.remove_each(&keys, version);
+
+        // A locked row stays due, but further entries would not help it.
+        !quota.is_left() && is_due(self)
+    }
+
+    /// Whether the last entry has left expired rows or idle sessions, because its quota was used up.
+    #[must_use]
+    pub fn has_expiry_backlog(&self) -> bool {
+        self.has_expiry_backlog && self.sealed().is_none()
     }
 
     /// When the partition needs its next entry, to remove a row, a session or a change in the history. The time is in

@@ -7,6 +7,7 @@
 //! | `steps` | applies the steps of transactions over several partitions |
 //! | `locks` | says which rows these transactions lock |
 //! | `expiry` | removes rows whose time to live has ended, and tells leaders which rows are due |
+//! | `tidy` | does the upkeep that entries have left over, in steps |
 //! | `reshape` | applies a split, a merge or another change of what the partition owns |
 //! | `scan` | reads a page of a range |
 //! | `changes` | reads what has changed lately |
@@ -30,11 +31,10 @@ mod scan;
 mod scrub;
 mod steps;
 mod stopped;
+mod tidy;
 
 pub use changes::{Changes, ChangesSpec, NoChanges};
 pub use etcd::{EtcdExport, EtcdRead, EtcdView, EventBudget, EventFilter};
-#[cfg(test)]
-pub(crate) use expiry::ENDED_ROWS_MAX;
 pub use locks::OpenTransaction;
 pub use past::{NoRows, PastPage};
 pub use reshape::Child;
@@ -74,6 +74,8 @@ pub struct Store {
     snapshot: Option<RunningSnapshot>,
     /// The time in the stamp of the entry that is being applied.
     entry_ms: u64,
+    /// See [`Store::has_expiry_backlog`].
+    has_expiry_backlog: bool,
     /// Bytes that may still be copied for its replies to writes of etcd's API.
     reply_room: u64,
     /// The last revision of etcd's API that has deleted very many keys. A snapshot does not have it.
@@ -92,6 +94,7 @@ impl From<State> for Store {
             state,
             snapshot: None,
             entry_ms: 0,
+            has_expiry_backlog: false,
             reply_room: 0,
             last_long_revision: 0,
             last_ticketless_revision,
@@ -280,15 +283,16 @@ impl Store {
         self.state.table.held_bytes()
     }
 
-    /// The part of [`Store::held_bytes`] that removed and replaced rows have left between the others: at most a sixth.
+    /// The part of [`Store::held_bytes`] that removed and replaced rows have left between the others: at most a sixth,
+    /// unless the store [needs tidying](Store::needs_tidying).
     /// [`Store::repack`] frees it.
     #[must_use]
     pub fn dead_bytes(&self) -> u64 {
         self.state.table.dead_bytes()
     }
 
-    /// The rows that the last entry has deleted in large ranges, if their memory is still to be freed. The caller can drop them
-    /// where no request waits for that. Otherwise the next entry does.
+    /// Memory that is still to be freed: a deleted range, an ended history, or the undo log of an ended snapshot. The caller can
+    /// drop it where no request waits for that. Otherwise the next entry does.
     pub fn take_garbage(&mut self) -> Option<Garbage> {
         self.state.table.take_garbage()
     }

@@ -74,6 +74,13 @@ impl Store {
         self.state.table.sort_for_split(at, from).map(Bytes::copy_from_slice)
     }
 
+    /// Prepares the history for a split at position `at`, so that the split need not visit the changes. Takes one step, and
+    /// returns whether more are needed.
+    pub fn sort_history_for_split(&mut self, at: &[u8]) -> bool {
+        let layout = self.layout();
+        self.state.table.history_mut().is_some_and(|history| history.sort_for_split(at, layout))
+    }
+
     fn split(&mut self, split: &Split) -> Option<Child> {
         let whole = self.span().clone();
         if split.at <= whole.start || !whole.contains(&split.at) {

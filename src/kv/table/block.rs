@@ -15,7 +15,8 @@ use super::leaf::{LEAF_ROWS, Leaf, LeafRows, Probe};
 use super::row::{CACHE_LINE_BYTES, Expiry, PREFETCH_LINES, PackedRow, RowRef, StoredRow};
 use super::sides::{MOVES, STAYS, Sides, side_of};
 use super::sums::{Memory, Sums, weight};
-use meridian_base::{invariant, key::Version};
+use crate::upkeep_quota::UpkeepQuota;
+use meridian_base::{effort, invariant, key::Version};
 
 /// A heavier block is split, unless it has only one row.
 pub(super) const BLOCK_WEIGHT_MAX: u64 = if cfg!(test) { 2 << 10 } else { 2 << 20 };
@@ -91,7 +92,11 @@ impl Block {
 
     pub(super) fn memory(&self) -> Memory {
         let index = self.bounds.held_bytes() + self.leaves.len() * Leaf::HELD_BYTES;
-        Memory { held: size_of::<Self>() + index + self.buffers.held_bytes(), dead: self.buffers.dead_bytes() }
+        Memory {
+            held: size_of::<Self>() + index + self.buffers.held_bytes(),
+            dead: self.buffers.dead_bytes(),
+            sparse_blocks: usize::from(self.buffers.is_sparse()),
+        }
     }
 
     pub(super) fn get(&self, probe: Probe<'_>) -> Option<StoredRow<'_>> {
@@ -157,6 +162,7 @@ impl Block {
     }
 
     /// Stores a row. Returns the one that it replaces; with its content if that `is_needed`.
+    /// The caller [decides on the compaction](super::compaction).
     pub(super) fn put(&mut self, probe: Probe<'_>, row: RowRef<'_>, is_needed: bool) -> Option<Gone> {
         let leaf_at = self.bounds.floor(probe.key);
         let added = Sums::of(probe.key, probe.crc, row);
@@ -191,7 +197,6 @@ impl Block {
         }
         self.buffers.sides.iter_mut().for_each(|sides| sides.add_digest(probe.key, replaced.digest.wrapping_neg()));
         *place = new_place;
-        self.compact_if_sparse();
         Some(Gone { expiry, row: needed })
     }
 
@@ -254,7 +259,7 @@ impl Block {
     }
 
     /// Removes a row, at this version. Returns it; with its content if that `is_needed`.
-    /// The caller must call [`Self::compact_if_sparse`] after its last removal.
+    /// The caller decides on the compaction after its last removal.
     pub(super) fn remove(&mut self, probe: Probe<'_>, version: Version, is_needed: bool) -> Option<Gone> {
         let leaf_at = self.bounds.floor(probe.key);
         let leaf = &mut self.leaves[leaf_at];
@@ -265,6 +270,7 @@ impl Block {
         invariant!(version > row.version, "a removal is newer than its row");
         let removed = Sums::of(probe.key, probe.crc, row);
         self.sums -= removed;
+        effort::spend(removed.bytes.max(effort::ROW_BYTES_MIN));
         let gone = Gone { expiry: row.expiry, row: self.buffers.remove(place, is_needed) };
         if let Some(moving) = self.buffers.moving_sums(place) {
             *moving -= removed;
@@ -444,6 +450,8 @@ impl Block {
         if self.sums.rows == 0 {
             self.buffers = next.buffers;
         } else {
+            // Its dead bytes and the new rows together could use up the offsets.
+            self.compact_if_sparse();
             move_rows(&mut next.leaves, &mut next.buffers, &mut self.buffers);
         }
         let seam = self.leaves.len();
@@ -456,16 +464,16 @@ impl Block {
         self.merge_leaf_if_small(if self.leaves[seam].len() == 0 { seam } else { seam - 1 });
     }
 
-    /// Passes the keys of the rows whose TTL has ended at `now_ms` to `take`, in order, until `left` is 0. `take` returns false for
-    /// a row that stays due. The caller must remove the others. Reads only leaves in which a row may be due.
-    pub(super) fn take_ended(&mut self, now_ms: u64, left: &mut usize, mut take: impl FnMut(&[u8]) -> bool) {
+    /// Passes the keys of the rows whose TTL has ended at `now_ms` to `take`, in order, until the quota is used up. `take` returns
+    /// false for a row that stays due. The caller must remove the others. Reads only leaves in which a row may be due.
+    pub(super) fn take_ended(&mut self, now_ms: u64, quota: &mut UpkeepQuota, mut take: impl FnMut(&[u8]) -> bool) {
         self.next_end_ms = 0;
         for leaf in &mut self.leaves {
-            if (1..=now_ms).contains(&leaf.next_end_ms) && *left > 0 {
+            if (1..=now_ms).contains(&leaf.next_end_ms) && quota.is_left() {
                 let mut next = 0;
-                for (key, at_ms) in leaf.expiring(&self.buffers) {
-                    if at_ms <= now_ms && *left > 0 && take(key) {
-                        *left -= 1;
+                for (row, at_ms) in leaf.expiring(&self.buffers) {
+                    if at_ms <= now_ms && quota.is_left() && take(row.key()) {
+                        quota.take(row.size());
                     } else {
                         next = earlier(next, at_ms);
                     }

@@ -1,7 +1,7 @@
 //! The memory in which one block of the tree keeps its rows.
 //!
 //! Rows lie side by side in buffers, in the order in which they were written. A row that is removed, or replaced by a longer
-//! one, leaves *dead* bytes behind. When a sixth of all bytes are dead, the block copies its rows to new buffers. So one
+//! one, leaves *dead* bytes behind. When a sixth of all bytes are dead, the block is *sparse*, and copies its rows to new buffers. So one
 //! surviving row keeps no memory of the others.
 //!
 //! All buffers have one size, except the only buffer of a small block. The allocator serves each size from pages of its own,
@@ -13,14 +13,14 @@
 use super::row::{self, PackedRow, RowRef, StoredRow};
 use super::sides::{MOVES, STAYS, Sides};
 use super::sums::Sums;
-use meridian_base::{hard_invariant, invariant};
+use meridian_base::{effort, hard_invariant, invariant};
 
 /// Bytes of a buffer.
 const BUFFER_BYTES: usize = if cfg!(test) { 512 } else { 32 << 10 };
 /// Longer rows are large. So at least three quarters of each buffer but the last are used.
 const SMALL_ROW_BYTES_MAX: usize = BUFFER_BYTES / 4;
 /// One of this many bytes may be dead. So at most five bytes are copied for each byte that dies.
-const BYTES_PER_DEAD: usize = 6;
+pub(super) const BYTES_PER_DEAD: usize = 6;
 
 /// Bits of a [`Place`] that say where the row is. The other two say what kind of row it is.
 const OFFSET_BITS: usize = 22;
@@ -174,6 +174,7 @@ impl Buffers {
         let (place, buffer) = self.take_room(len, row.expiry_fields());
         buffer.extend_from_slice(row.bytes());
         from.dead += len;
+        effort::spend(len as u64);
         place
     }
 
@@ -315,7 +316,6 @@ impl Buffers {
         let live: usize = small.iter().map(|place| self.get(*place).bytes().len()).sum();
         invariant!(self.live_bytes() == live, "dead bytes are counted");
         invariant!(self.used == self.buffers.iter().map(Vec::len).sum::<usize>(), "used bytes are counted");
-        invariant!(!self.is_sparse(), "few bytes are dead");
         invariant!(large.len() == self.large.iter().flatten().count(), "each large row has a place");
         let held = self.large.iter().flatten().map(|row| allocated(row.bytes().len()));
         invariant!(self.held == held.chain(self.buffers.iter().map(Vec::capacity)).sum::<usize>(), "memory is counted");

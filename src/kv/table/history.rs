@@ -1,8 +1,7 @@
 //! The history of a partition's rows: what was replaced or removed lately, for clients that watch keys.
 //!
 //! [`Table`](super::Table) records each change here while the partition has a hold on replaced rows. An entry has the
-//! key, the version of the change, and the row before it. There are two indexes: by
-//! version, in which order changes are read, and by key. The row *after* a change is the current row, or the row before
+//! key, the version of the change, and the row before it. The row *after* a change is the current row, or the row before
 //! the next change of the key. So no value is stored twice.
 //!
 //! The history is not part of the replicated state: the digest does not contain it. Each replica builds its own from the
@@ -14,25 +13,21 @@
 //! of the row before the second one.
 //!
 //! Invariants:
-//! * each change of a row with a version above the horizon is in both indexes;
+//! * each change of a row with a version above the horizon is remembered;
 //! * entries are forgotten in the order of their versions.
 
+use super::changes::{CHANGE_EFFORT_BYTES, Changes, Key, entry_bytes};
 use super::row::{PackedRow, RowRef, StoredRow};
-use super::sides;
 use bytes::Bytes;
 use meridian_base::plant::{Bug, planted};
 use meridian_base::{
-    invariant,
+    effort, invariant,
     key::{Layout, Span, Version, successor},
 };
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
-use std::mem::take;
+use std::collections::{BTreeMap, BinaryHeap};
 use std::ops::Bound::{Excluded, Included, Unbounded};
 use std::sync::Arc;
-
-/// Bytes that an entry takes besides its key and the row before the change.
-const ENTRY_BYTES: u64 = 128;
 
 /// Most positions from which on the horizon is another one. Beyond this, all get the highest.
 const HORIZONS_MAX: usize = 64;
@@ -41,9 +36,6 @@ const HORIZONS_MAX: usize = 64;
 const CHANGES_PER_KEY: usize = if cfg!(test) { 2 } else { 16 };
 /// Most changes whose keys a read puts in order. Writers wait meanwhile.
 const SORTED_CHANGES_MAX: usize = 65_536;
-
-/// A key, shared by the two indexes.
-type Key = Arc<[u8]>;
 
 /// Horizons by the first position of their interval. An interval ends where the next one begins, and the first one begins
 /// with the empty position.
@@ -94,27 +86,29 @@ pub(crate) struct Exported {
 /// The changes of a partition's rows that are remembered.
 #[derive(Debug)]
 pub(crate) struct History {
-    changes: BTreeMap<(Version, Key), Option<PackedRow>>,
-    by_key: BTreeSet<(Key, Version)>,
+    changes: Changes,
     /// Changes up to this version may have been forgotten. The partitions that this one was merged from can differ.
     horizons: Horizons,
     /// No change has a higher version.
     last_change: Version,
     /// Up to this version, changes may be missing here that other replicas have.
     shortened_until: Version,
-    bytes: u64,
+    /// The effort that the current step may still spend on forgetting. `None`: any.
+    forgetting_left: Option<u64>,
+    /// Whether the last attempt to forget changes has met a limit.
+    has_needless: bool,
 }
 
 impl History {
     /// A history that begins now. It knows nothing of the changes up to version `since`.
     pub(crate) fn new(since: Version) -> Self {
         Self {
-            changes: BTreeMap::new(),
-            by_key: BTreeSet::new(),
+            changes: Changes::default(),
             horizons: BTreeMap::from([(Bytes::new(), since)]),
             last_change: since,
             shortened_until: 0,
-            bytes: 0,
+            forgetting_left: None,
+            has_needless: false,
         }
     }
 
@@ -127,17 +121,13 @@ impl History {
         history
     }
 
-    /// Asserts that the second index and the sum of bytes agree with the changes.
+    /// Asserts that the indexes agree, and that the changes have possible versions.
     pub(super) fn audit(&self) {
-        let mut bytes = 0;
-        for ((version, key), before) in &self.changes {
-            bytes += entry_bytes(key, before.as_ref());
-            invariant!(self.by_key.contains(&(Arc::clone(key), *version)), "each change is in both indexes");
+        self.changes.audit();
+        for ((version, _), before) in self.changes.oldest_first(Unbounded) {
             invariant!(*version <= self.last_change, "no change is newer than the last one");
             invariant!(before.as_ref().is_none_or(|row| row.row().version < *version), "a change follows its row");
         }
-        invariant!(self.by_key.len() == self.changes.len(), "each change is in both indexes");
-        invariant!(self.bytes == bytes, "the counted bytes are those of the changes");
     }
 
     pub(crate) fn horizons(&self) -> &Horizons {
@@ -149,18 +139,18 @@ impl History {
     }
 
     pub(crate) fn bytes(&self) -> u64 {
-        self.bytes
+        self.changes.bytes()
     }
 
     pub(crate) fn len(&self) -> u64 {
-        self.changes.len() as u64
+        self.changes.len()
     }
 
     /// How many of the oldest changes are not newer than `until`, or exceed `bytes_max`. Stops counting above `most`.
     pub(crate) fn count_needless(&self, until: Version, bytes_max: u64, most: u64) -> u64 {
-        let mut bytes = self.bytes;
+        let mut bytes = self.bytes();
         let mut count = 0;
-        for ((version, key), before) in &self.changes {
+        for ((version, key), before) in self.changes.oldest_first(Unbounded) {
             if count > most || *version > until && bytes <= bytes_max {
                 break;
             }
@@ -173,7 +163,7 @@ impl History {
     /// Bytes of the changes after this version. Stops counting when they exceed `bytes_max`.
     pub(crate) fn bytes_after(&self, version: Version, bytes_max: u64) -> u64 {
         let mut bytes = 0;
-        for ((_, key), before) in self.changes.iter().rev().take_while(|((at, _), _)| *at > version) {
+        for ((_, key), before) in self.changes.newest_first().take_while(|((at, _), _)| *at > version) {
             bytes += entry_bytes(key, before.as_ref());
             if bytes > bytes_max {
                 break;
@@ -189,11 +179,21 @@ impl History {
     }
 
     fn add(&mut self, key: &[u8], version: Version, before: Option<PackedRow>) {
-        let key: Key = key.into();
-        self.bytes += entry_bytes(&key, before.as_ref());
-        self.by_key.insert((Arc::clone(&key), version));
-        let known = self.changes.insert((version, key), before);
-        invariant!(known.is_none(), "a key changes once in a version: {version}");
+        // So forgetting keeps up with any rate of writes.
+        if let Some(left) = &mut self.forgetting_left {
+            *left += 2 * entry_bytes(key, before.as_ref()).max(CHANGE_EFFORT_BYTES);
+        }
+        self.changes.insert((version, key.into()), before);
+    }
+
+    /// From now on, forgetting old changes stops after this effort, and twice that of the new changes.
+    pub(super) const fn limit_forgetting(&mut self, bytes: Option<u64>) {
+        self.forgetting_left = bytes;
+    }
+
+    /// Whether a limit has kept changes from being forgotten.
+    pub(crate) const fn has_needless(&self) -> bool {
+        self.has_needless
     }
 
     /// Forgets the changes up to this version.
@@ -206,20 +206,23 @@ impl History {
 
     /// Forgets the changes up to this version, but at most `count_max` of them.
     pub(crate) fn forget_some(&mut self, version: Version, count_max: usize) {
+        let is_due = |history: &Self| history.changes.oldest_version().is_some_and(|oldest| oldest <= version);
         for _ in 0..count_max {
-            if self.changes.first_key_value().is_none_or(|((first, _), _)| *first > version) {
-                return;
+            if !is_due(self) || self.forgetting_left == Some(0) {
+                break;
             }
-            self.forget_first();
+            let effort = self.forget_first();
+            self.forgetting_left = self.forgetting_left.map(|left| left.saturating_sub(effort));
         }
+        self.has_needless = is_due(self);
     }
 
     /// Forgets the oldest changes until the others have at most this many bytes.
     pub(crate) fn shrink_to(&mut self, bytes_max: u64) {
-        while self.bytes > bytes_max
-            && let Some(((version, _), _)) = self.changes.first_key_value()
+        while self.bytes() > bytes_max
+            && let Some(version) = self.changes.oldest_version()
         {
-            self.shortened_until = self.shortened_until.max(*version);
+            self.shortened_until = self.shortened_until.max(version);
             self.forget_first();
         }
     }
@@ -228,13 +231,16 @@ impl History {
         self.shortened_until
     }
 
-    fn forget_first(&mut self) {
-        let Some(((version, key), before)) = self.changes.pop_first() else { return };
-        self.bytes -= entry_bytes(&key, before.as_ref());
-        self.by_key.remove(&(key, version));
+    /// Forgets the oldest change. Returns the effort, in bytes.
+    fn forget_first(&mut self) -> u64 {
+        let Some((version, bytes)) = self.changes.remove_oldest() else { return 0 };
         if !planted(Bug::HistoryDroppedEarly) {
             self.raise_horizons(version);
         }
+
+        let bytes = bytes.max(CHANGE_EFFORT_BYTES);
+        effort::spend(bytes);
+        bytes
     }
 
     fn raise_horizons(&mut self, version: Version) {
@@ -259,19 +265,13 @@ impl History {
             None => Included((at.version.saturating_add(1), Key::default())),
             Some(key) => Included((at.version, Key::from(successor(key).as_ref()))),
         };
-        self.changes.range((start, Unbounded)).map(|((version, key), before)| (*version, &**key, before.as_ref()))
+        self.changes.oldest_first(start.as_ref()).map(|((version, key), before)| (*version, &**key, before.as_ref()))
     }
 
     /// The row of a key after its change with this version, if the key has changed again since: the row before that
     /// change.
     pub(crate) fn row_after(&self, key: &[u8], version: Version) -> Option<Option<RowRef<'_>>> {
-        self.before_next(Key::from(key), version).map(|row| row.map(PackedRow::row))
-    }
-
-    fn before_next(&self, key: Key, version: Version) -> Option<Option<&PackedRow>> {
-        let from = (key, version);
-        let (_, next) = self.by_key.range((Excluded(&from), Unbounded)).next().filter(|(next, _)| *next == from.0)?;
-        self.changes.get(&(*next, from.0)).map(Option::as_ref)
+        self.changes.before_next(Key::from(key), version).map(|row| row.map(PackedRow::row))
     }
 
     /// The keys of a span that have changed after `at`, in order, each with what [`Self::row_after`] says for that time.
@@ -288,11 +288,11 @@ impl History {
         let span = span.clone();
         let mut all_keys = self.keys(span.clone(), reverse);
         let mut later_keys = None;
-        let mut newest_first = self.changes.keys().rev();
+        let mut newest_first = self.changes.newest_first().map(|(id, _)| id);
         let mut passed = 0;
         std::iter::from_fn(move || {
             let key = later_keys.as_mut().map_or_else(|| all_keys.next(), Iterator::next)?;
-            let row = self.before_next(Arc::clone(key), at);
+            let row = self.changes.before_next(Arc::clone(key), at);
             if row.is_none() && passed < SORTED_CHANGES_MAX {
                 passed += CHANGES_PER_KEY;
                 if newest_first.nth(CHANGES_PER_KEY - 1).is_none_or(|(version, _)| *version <= at) {
@@ -310,7 +310,7 @@ impl History {
         span: &Span,
         reverse: bool,
     ) -> impl Iterator<Item = &'a Key> + use<'a> {
-        let later = self.changes.keys().rev().take_while(|(version, _)| *version > at);
+        let later = self.changes.newest_first().map(|(id, _)| id).take_while(|(version, _)| *version > at);
         let keys = later.map(|(_, key)| key).filter(|key| span.contains(key));
         // The first part orders a descending scan, and the second an ascending one.
         let mut heap: BinaryHeap<_> = keys.map(|key| (reverse.then_some(key), Reverse(key))).collect();
@@ -326,14 +326,15 @@ impl History {
             false => Included((Key::from(&*span.start), 0)),
         };
         std::iter::from_fn(move || {
-            let next = match reverse {
-                true => self.by_key.range((Unbounded, edge.as_ref())).next_back(),
-                false => self.by_key.range((edge.as_ref(), Unbounded)).next(),
-            };
-            let (key, _) = next.filter(|(key, _)| span.contains(key))?;
+            let (key, _) = self.changes.next_by_key(edge.as_ref(), reverse).filter(|(key, _)| span.contains(key))?;
             edge = Excluded((Arc::clone(key), if reverse { 0 } else { Version::MAX }));
             Some(key)
         })
+    }
+
+    /// See [`Store::sort_history_for_split`](crate::Store::sort_history_for_split).
+    pub(crate) fn sort_for_split(&mut self, at: &[u8], layout: Layout) -> bool {
+        self.changes.sort_for_split(at, layout)
     }
 
     /// Removes the changes at positions from `at` on, and returns them as a history of their own.
@@ -345,24 +346,8 @@ impl History {
         right.horizons.remove(at);
         right.horizons.insert(Bytes::new(), first);
 
-        // Requests wait meanwhile. Building a tree from sorted entries needs no search for each of them.
-        let moves = |key: &Key| match layout {
-            Layout::Ordered => **key >= *at,
-            Layout::Hashed => sides::side_of(key, at) == sides::MOVES,
-        };
-        let (moved, kept): (Vec<_>, Vec<_>) = take(&mut self.changes).into_iter().partition(|((_, key), _)| moves(key));
-        right.bytes = moved.iter().map(|((_, key), before)| entry_bytes(key, before.as_ref())).sum();
-        self.bytes -= right.bytes;
-        right.changes = BTreeMap::from_iter(moved);
-        self.changes = BTreeMap::from_iter(kept);
-
-        if layout == Layout::Ordered {
-            right.by_key = self.by_key.split_off(&(Key::from(at), 0));
-        } else {
-            let (moved, kept): (Vec<_>, Vec<_>) = take(&mut self.by_key).into_iter().partition(|(key, _)| moves(key));
-            right.by_key = BTreeSet::from_iter(moved);
-            self.by_key = BTreeSet::from_iter(kept);
-        }
+        right.changes = self.changes.split_off(at, layout);
+        right.has_needless = self.has_needless;
         right
     }
 
@@ -377,7 +362,7 @@ impl History {
         if self.horizons.len() > HORIZONS_MAX {
             self.horizons = Horizons::from([(Bytes::new(), self.horizon(&[], None))]);
         }
-        for ((version, key), before) in other.changes {
+        for ((version, key), before) in other.changes.into_all() {
             self.add(&key, version, before);
         }
     }
@@ -385,8 +370,8 @@ impl History {
     /// A copy of the newest changes, with this many bytes at most.
     pub(crate) fn newest(&self, bytes_max: u64) -> Self {
         let mut newest = Self { horizons: self.horizons.clone(), ..Self::new(self.last_change) };
-        for ((version, key), before) in self.changes.iter().rev() {
-            if newest.bytes + entry_bytes(key, before.as_ref()) > bytes_max {
+        for ((version, key), before) in self.changes.newest_first() {
+            if newest.bytes() + entry_bytes(key, before.as_ref()) > bytes_max {
                 newest.raise_horizons(*version);
                 break;
             }
@@ -399,11 +384,8 @@ impl History {
     pub(crate) fn export(&self, bytes_max: u64) -> Exported {
         let newest = self.newest(bytes_max);
         let horizon = newest.horizon(&[], None);
-        let changes = newest.changes.into_iter().map(|((version, key), before)| (version, Box::from(&*key), before));
+        // A new history has all changes on one side, so they come in order.
+        let changes = newest.changes.into_all().map(|((version, key), before)| (version, Box::from(&*key), before));
         Exported { horizon, changes: changes.collect() }
     }
-}
-
-fn entry_bytes(key: &[u8], before: Option<&PackedRow>) -> u64 {
-    ENTRY_BYTES + key.len() as u64 + before.map_or(0, PackedRow::size)
 }

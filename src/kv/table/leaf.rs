@@ -118,9 +118,9 @@ impl Leaf {
     }
 
     /// The keys of the rows with a TTL, each with its end. Reads no small row that has no expiry.
-    pub(super) fn expiring<'a>(&'a self, buffers: &'a Buffers) -> impl Iterator<Item = (&'a [u8], u64)> {
+    pub(super) fn expiring<'a>(&'a self, buffers: &'a Buffers) -> impl Iterator<Item = (StoredRow<'a>, u64)> {
         let rows = self.places().iter().filter(|place| place.may_expire()).map(|place| buffers.get(*place));
-        rows.map(|row| (row.key(), row.row().expiry.ttl_end_ms())).filter(|(_, at_ms)| *at_ms > 0)
+        rows.map(|row| (row, row.row().expiry.ttl_end_ms())).filter(|(_, at_ms)| *at_ms > 0)
     }
 
     /// Starts to load the tags.

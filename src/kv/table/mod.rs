@@ -9,16 +9,20 @@
 //! | `buffers` | the memory in which a block keeps its rows |
 //! | `leaf` | the places of up to 128 rows, in key order |
 //! | `block` | up to 2 MiB of rows, with their buffers, leaves and sums |
+//! | `compaction` | when a block is compacted |
 //! | `shelves` | sums over runs of blocks |
 //! | `tree` | all rows in key order, as a list of blocks |
 //! | `undo` | the old rows that a snapshot still needs, **and how a freeze works** |
 //! | `scrub` | compares the rows with their sums |
+//! | `changes` | the two indexes of a history, and how they are sorted for a split |
 //! | `history` | what has changed lately, for clients that watch keys |
 //! | `removals` | which rows were removed last, for transactions that have read a range |
 //! | this one | [`Table`]: the tree, and all that has to follow its changes |
 
 mod block;
 mod buffers;
+mod changes;
+mod compaction;
 mod ends;
 mod history;
 mod keys;
@@ -40,20 +44,35 @@ pub use scrub::Scrubbed;
 pub use tree::PREFETCH_ROWS_MAX;
 
 use super::codec::{DecodeError, Reader, copy_span, put_bytes, put_u64};
+use super::upkeep_quota::UpkeepQuota;
+use compaction::Allowance;
 use ends::Ends;
 use leaf::Probe;
 use meridian_base::{
+    effort::{self, QUOTA_BYTES},
     invariant,
     key::{Layout, Span, Version},
     plant::{Bug, planted},
 };
 use removals::{REMOVALS_MAX, Removals};
+use std::fmt::Debug;
 use tree::{ALL, Keys, Tree};
 use undo::UndoLog;
 
-/// Deleted rows whose memory has not been freed yet. Dropping this frees it, which takes some milliseconds for each GiB.
+/// Memory that has not been freed yet. Dropping this frees it, which takes some milliseconds for each GiB of rows.
 #[derive(Debug, Default)]
-pub struct Garbage(Vec<Tree>);
+pub struct Garbage(Vec<Box<dyn Debug + Send + Sync>>);
+
+impl Garbage {
+    /// Keeps something that holds this many bytes. If it fits into a step, it is freed at once instead.
+    fn keep_if_large(&mut self, needless: impl Debug + Send + Sync + 'static, bytes: u64) {
+        if bytes > QUOTA_BYTES {
+            self.0.push(Box::new(needless));
+        } else {
+            effort::spend(bytes);
+        }
+    }
+}
 
 /// Rows in key order.
 #[derive(Debug, Default)]
@@ -70,7 +89,7 @@ pub(super) struct Table {
     undo: Option<UndoLog>,
     /// Set while the partition has a hold on replaced rows.
     history: Option<Box<History>>,
-    /// Rows that were cut out of the tree, until the caller takes them.
+    /// Memory that waits until the caller takes it.
     garbage: Garbage,
     /// The digest of the frozen rows, minus those of the rows that the freeze has returned.
     frozen_digest: u64,
@@ -252,8 +271,13 @@ impl Table {
 
     /// The first rows, in key order, whose time to live has ended at `now_ms` and that are not locked. The caller must remove
     /// them.
-    pub(super) fn ended(&mut self, now_ms: u64, rows_max: usize, is_locked: impl Fn(&[u8]) -> bool) -> Vec<Box<[u8]>> {
-        let (keys, next_ms) = self.rows.ended(now_ms, rows_max, is_locked);
+    pub(super) fn ended(
+        &mut self,
+        now_ms: u64,
+        quota: &mut UpkeepQuota,
+        is_locked: impl Fn(&[u8]) -> bool,
+    ) -> Vec<Box<[u8]>> {
+        let (keys, next_ms) = self.rows.ended(now_ms, quota, is_locked);
         self.ends.next_ms = next_ms;
         keys
     }
@@ -318,15 +342,45 @@ impl Table {
                 }
                 history.record(key, version, Some(row));
             }),
-            (Some(undo), None) => self.garbage.0.push(undo.save_piece(copy_span(span), cut)),
-            (None, None) => self.garbage.0.push(cut),
+            (Some(undo), None) => self.garbage.0.push(Box::new(undo.save_piece(copy_span(span), cut))),
+            (None, None) => self.garbage.0.push(Box::new(cut)),
         }
         count
     }
 
-    /// The rows that were cut out and are no longer needed, if there are any.
+    /// See [`Store::take_garbage`](crate::Store::take_garbage).
     pub(super) fn take_garbage(&mut self) -> Option<Garbage> {
         (!self.garbage.0.is_empty()).then(|| std::mem::take(&mut self.garbage))
+    }
+
+    /// Limits compaction and the forgetting of changes to about one quota, until [`Self::end_step`].
+    pub(super) fn begin_step(&mut self) {
+        self.rows.allowance = Allowance::Expiry(0);
+        if let Some(history) = &mut self.history {
+            history.limit_forgetting(Some(QUOTA_BYTES));
+        }
+    }
+
+    /// To be called between the expired rows of an entry and its writes.
+    pub(super) const fn begin_writes(&mut self) {
+        if matches!(self.rows.allowance, Allowance::Expiry(_)) {
+            self.rows.allowance = Allowance::Writes(0);
+        }
+    }
+
+    pub(super) fn end_step(&mut self) {
+        self.rows.allowance = Allowance::Unlimited;
+        if let Some(history) = &mut self.history {
+            history.limit_forgetting(None);
+        }
+    }
+
+    pub(super) const fn has_sparse_blocks(&self) -> bool {
+        self.rows.has_sparse_blocks()
+    }
+
+    pub(super) fn compact_next_block(&mut self) {
+        self.rows.compact_next_block();
     }
 
     /// See [`Store::repack`](crate::Store::repack).
@@ -369,6 +423,7 @@ impl Table {
         for row in other.rows.range(ALL, true) {
             let (key, RowRef { value, version, expiry }) = row.parts();
             let is_replaced = self.put(key, value, version, expiry);
+            effort::spend(row.size().max(effort::ROW_BYTES_MIN));
             invariant!(!is_replaced, "merged partitions share no key: {key:?}");
         }
         self.history = history;
@@ -391,7 +446,10 @@ impl Table {
 
     /// Forgets all changes, and remembers none from now on.
     pub(super) fn end_history(&mut self) {
-        self.history = None;
+        if let Some(history) = self.history.take() {
+            let bytes = history.bytes();
+            self.garbage.keep_if_large(history, bytes);
+        }
     }
 
     /// Replaces what is remembered of changes.
@@ -429,13 +487,17 @@ impl Table {
 
     /// From now on [`Table::next_frozen`] returns the rows as they are at this moment.
     pub(super) fn freeze(&mut self) {
+        self.thaw();
         self.undo = Some(UndoLog::new(&self.rows));
         self.frozen_digest = self.digest();
     }
 
     /// Ends a freeze.
     pub(super) fn thaw(&mut self) {
-        self.undo = None;
+        if let Some(undo) = self.undo.take() {
+            let bytes = undo.held_bytes() as u64;
+            self.garbage.keep_if_large(undo, bytes);
+        }
     }
 
     /// Appends the next rows of a freeze to `out`, until `out` has about `bytes_max` bytes or `examined_max` rows have

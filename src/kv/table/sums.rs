@@ -66,12 +66,15 @@ pub(super) struct Memory {
     pub(super) held: usize,
     /// The part of it that removed and replaced rows have left in the buffers.
     pub(super) dead: usize,
+    /// The number of blocks that wait for their compaction.
+    pub(super) sparse_blocks: usize,
 }
 
 impl AddAssign for Memory {
     fn add_assign(&mut self, other: Self) {
         self.held += other.held;
         self.dead += other.dead;
+        self.sparse_blocks += other.sparse_blocks;
     }
 }
 
@@ -79,5 +82,6 @@ impl SubAssign for Memory {
     fn sub_assign(&mut self, other: Self) {
         self.held -= other.held;
         self.dead -= other.dead;
+        self.sparse_blocks -= other.sparse_blocks;
     }
 }

@@ -13,12 +13,14 @@
 
 use super::block::{BLOCK_WEIGHT_MAX, Block, Gap, Gone};
 use super::buffers::{Buffers, Place};
+use super::compaction::{Allowance, can_wait};
 use super::ends::earlier;
 use super::keys::SortedKeys;
 use super::leaf::{Leaf, Probe};
 use super::row::{PREFETCH_LINES, PackedRow, RowRef, StoredRow, prefetch_line};
 use super::shelves::Shelves;
 use super::sums::{Memory, Sums};
+use crate::upkeep_quota::UpkeepQuota;
 use meridian_base::{invariant, key::Version};
 
 /// A block that has lost most of its rows is merged with a neighbour, if both together weigh no more than this.
@@ -45,6 +47,7 @@ pub(super) struct Tree {
     shelves: Shelves,
     sums: Sums,
     memory: Memory,
+    pub(super) allowance: Allowance,
 }
 
 impl Tree {
@@ -75,6 +78,7 @@ impl Tree {
             memory += block.memory();
             block.audit();
             sums += block.sums;
+            invariant!(!block.buffers.is_sparse() || can_wait(block), "few bytes are dead");
             invariant!(self.bounds.get(at) == block.lower(), "the tree has the bound of each block");
             invariant!(at > 0 || block.lower().is_empty(), "the first block begins with the empty key");
             invariant!(block.sums.rows > 0 || self.blocks.len() == 1, "a block without rows is merged");
@@ -99,6 +103,34 @@ impl Tree {
         self.sums += block.sums;
         self.memory += block.memory();
         result
+    }
+
+    /// As [`Self::change`], for a change that can leave dead bytes. After the last one, the block is compacted if that is due.
+    #[inline]
+    fn change_rows<T>(&mut self, at: usize, is_last: bool, change: impl FnOnce(&mut Block) -> T) -> T {
+        let mut allowance = self.allowance;
+        let result = self.change(at, |block| {
+            let dead_before = block.buffers.dead_bytes();
+            let result = change(block);
+            allowance.earn(block.buffers.dead_bytes() - dead_before);
+            if is_last {
+                allowance.compact_if_due(block);
+            }
+            result
+        });
+        self.allowance = allowance;
+        result
+    }
+
+    pub(super) const fn has_sparse_blocks(&self) -> bool {
+        self.memory.sparse_blocks > 0
+    }
+
+    /// Compacts the first block that waits for it.
+    pub(super) fn compact_next_block(&mut self) {
+        if let Some(at) = self.blocks.iter().position(|block| block.buffers.is_sparse()) {
+            self.change(at, Block::compact_if_sparse);
+        }
     }
 
     fn insert_block(&mut self, at: usize, block: Block) {
@@ -153,7 +185,7 @@ impl Tree {
         if at + 1 >= self.blocks.len() && self.is_last_block_filled() && self.last_key() < Some(probe.key) {
             at = self.begin_block(probe.key);
         }
-        let gone = self.change(at, |block| block.put(probe, row, is_needed));
+        let gone = self.change_rows(at, true, |block| block.put(probe, row, is_needed));
         self.balance(at, gone.is_some());
         gone
     }
@@ -206,13 +238,7 @@ impl Tree {
         let at = Some(self.bounds.floor(probe.key)).filter(|at| *at < self.blocks.len())?;
         let is_last = next.is_none_or(|next| self.bounds.floor(next) != at);
 
-        let gone = self.change(at, |block| {
-            let gone = block.remove(probe, version, is_needed)?;
-            if is_last {
-                block.compact_if_sparse();
-            }
-            Some(gone)
-        })?;
+        let gone = self.change_rows(at, is_last, |block| block.remove(probe, version, is_needed))?;
         self.balance(at, is_last);
         Some(gone)
     }
@@ -398,14 +424,13 @@ impl Tree {
     pub(super) fn ended(
         &mut self,
         now_ms: u64,
-        rows_max: usize,
+        quota: &mut UpkeepQuota,
         is_locked: impl Fn(&[u8]) -> bool,
     ) -> (Vec<Box<[u8]>>, u64) {
         let mut keys = Vec::new();
-        let mut left = rows_max;
         let next = self.shelves.visit_due(now_ms, &mut self.blocks, |block| {
-            if left > 0 {
-                block.take_ended(now_ms, &mut left, |key| {
+            if quota.is_left() {
+                block.take_ended(now_ms, quota, |key| {
                     let is_free = !is_locked(key);
                     keys.extend(is_free.then(|| key.into()));
                     is_free

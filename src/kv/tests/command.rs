@@ -126,7 +126,7 @@ fn golden_fingerprints() {
 #[test]
 fn unknown_formats_flags_and_tags_are_refused() {
     let good = one_of_each().encode();
-    for (at, value) in [(0, 2), (0, 0), (1, 1), (11, 3)] {
+    for (at, value) in [(0, 2), (0, 0), (1, 2), (11, 3)] {
         let mut bytes = good.to_vec();
         bytes[at] = value;
         assert!(Entry::decode(&bytes.into()).is_err(), "byte {at}");
@@ -218,4 +218,11 @@ proptest! {
         let same = repeated(a.clone()) == repeated(b.clone());
         prop_assert_eq!(same, fingerprint(a) == fingerprint(b));
     }
+}
+
+#[test]
+fn a_quota_has_these_bytes() {
+    let bytes = Command { stamp: 1, writes: Vec::new() }.encode_with(Some(UpkeepQuota::STEP));
+    assert_eq!(meridian_base::key::hex(&bytes), "01010100000000000000800480802000");
+    assert_eq!(Entry::decode(&bytes).unwrap().quota, Some(UpkeepQuota { rows: 512, bytes: 512 << 10 }));
 }

@@ -1,7 +1,9 @@
 //! Rows that end by themselves.
 
 use super::*;
-use crate::store::ENDED_ROWS_MAX;
+
+/// The rows that an entry removes if it states no quota.
+const ENDED_ROWS_MAX: usize = 4_096;
 
 fn put_for(key: impl Into<Bytes>, ms: u64, lease: u64) -> Item {
     item(key, Action::PutFor { value: "v".into(), lifetime: Lifetime { ms, lease } })

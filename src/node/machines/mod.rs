@@ -23,8 +23,12 @@ use std::{
     collections::BTreeMap,
     sync::atomic::{AtomicBool, Ordering},
     sync::{Arc, Weak},
+    time::Duration,
 };
-use tokio::sync::{Notify, watch};
+use tokio::{
+    sync::{Notify, watch},
+    time::Instant,
+};
 use trail::Trail;
 use watchers::Watchers;
 
@@ -33,6 +37,9 @@ const WELL_FORMED: &str = "the log contains only commands that nodes have encode
 
 /// About how many bytes a row takes in a snapshot besides its key and value.
 pub(super) const SNAPSHOT_ROW_BYTES: u64 = 16;
+
+/// A merge does not know its rows before it has decoded them. It counts one for each this many bytes.
+const ABSORBED_BYTES_PER_ROW: u64 = 64;
 
 /// A command for a partition that changes nothing. A leader writes it so that the other replicas learn at once that the
 /// entries before it are committed.
@@ -145,6 +152,8 @@ pub struct PartitionMachine {
     /// Counts the entries and snapshots of this machine, and of those that replace it.
     loaded: Arc<Loaded>,
     trail: Mutex<Option<Trail>>,
+    /// See [`Self::expiry_backlog`].
+    expiry_step: Duration,
 }
 
 impl PartitionMachine {
@@ -160,6 +169,7 @@ impl PartitionMachine {
             lock_waits: Arc::default(),
             loaded: Arc::default(),
             trail: Mutex::default(),
+            expiry_step: Duration::ZERO,
         }
     }
 
@@ -180,8 +190,11 @@ impl PartitionMachine {
 
     fn apply_entry(&mut self, index: u64, entry: &kv::Entry) -> Vec<kv::Reply> {
         let end_before = self.store.next_row_end_ms();
+        let began = (entry.is_empty() && self.store.has_expiry_backlog()).then(Instant::now);
         let replies = self.apply_writes(index, entry);
+        self.expiry_step = began.map_or(self.expiry_step, |began| began.elapsed());
         self.extend_trail(index);
+
         let end = self.store.next_row_end_ms();
         if end != end_before && end.is_some_and(|end| end_before.is_none_or(|before| end < before)) {
             self.new_children.rows_end_sooner.notify_one();
@@ -201,13 +214,29 @@ impl PartitionMachine {
             self.lock_waits.wake();
         }
         self.store.shrink_history(self.watchers.history_bytes_max());
-        // No request waits while deleted rows are freed. A tool that reads a stopped node may have no runtime.
+        self.free_garbage();
+        replies
+    }
+
+    /// Frees what the store no longer needs, on a thread for which no request waits. A tool that reads a stopped node may have
+    /// no runtime.
+    fn free_garbage(&mut self) {
         if let Some(garbage) = self.store.take_garbage()
             && tokio::runtime::Handle::try_current().is_ok()
         {
             meridian_env::spawn(async move { meridian_env::blocking(|| drop(garbage)) });
         }
-        replies
+    }
+
+    /// While more rows have expired than the last entry could remove: how long the last empty entry took.
+    pub(super) fn expiry_backlog(&self) -> Option<Duration> {
+        self.store.has_expiry_backlog().then_some(self.expiry_step)
+    }
+
+    /// See [`kv::Store::tidy`]. Returns whether more steps are needed.
+    pub(super) fn tidy(&mut self) -> bool {
+        self.store.tidy();
+        self.store.needs_tidying()
     }
 
     /// The rows and sessions.
@@ -229,6 +258,11 @@ impl PartitionMachine {
     /// See [`kv::Store::sort_for_split`].
     pub(super) fn sort_for_split(&mut self, at: &[u8], from: &[u8]) -> Option<Bytes> {
         self.store.sort_for_split(at, from)
+    }
+
+    /// See [`kv::Store::sort_history_for_split`].
+    pub(super) fn sort_history_for_split(&mut self, at: &[u8]) -> bool {
+        self.store.sort_history_for_split(at)
     }
 
     /// The digests at `applied`, and at those of `indexes` that the trail has. Begins a trail if there is none.
@@ -271,6 +305,7 @@ impl PartitionMachine {
             self.new_children.add(NewChild { child, claim: self.claims.subscribe(), parent: Arc::clone(&self.loaded) });
             self.new_children.added.notify_one();
         }
+        self.free_garbage();
         self.extend_trail(at.index);
         self.new_children.bounds_changed.notify_one();
         self.wake_all();
@@ -317,7 +352,11 @@ impl Machine for PartitionMachine {
     fn apply_if_short(&mut self, at: LogPosition, command: &Bytes, rows_left: &mut u64) -> Option<Vec<kv::Reply>> {
         let before = self.store.rows_and_changes();
         if let Some(reshape) = kv::Reshape::decode(command).expect(WELL_FORMED) {
-            let visited = if matches!(reshape.change, kv::Change::Split(_)) { before } else { 0 };
+            let visited = match &reshape.change {
+                kv::Change::Split(_) => before,
+                kv::Change::Absorb { state } => state.len() as u64 / ABSORBED_BYTES_PER_ROW,
+                _ => 0,
+            };
             *rows_left = rows_left.checked_sub(visited)?;
             self.reshape(at, &reshape);
             return Some(Vec::new());
@@ -385,6 +424,7 @@ impl Machine for PartitionMachine {
 
     fn thaw(&mut self) {
         self.store.thaw();
+        self.free_garbage();
     }
 
     fn restorer(&self) -> Box<dyn Restorer<Self>> {

@@ -15,6 +15,7 @@ pub struct Gauges {
     pub history_bytes: u64,
     pub history_horizon: Option<Version>,
     pub last_version: Version,
+    pub needs_tidying: bool,
 }
 
 impl Gauges {
@@ -28,6 +29,7 @@ impl Gauges {
             history_bytes: store.history_bytes(),
             history_horizon: store.history_horizon(),
             last_version: store.last_version(),
+            needs_tidying: store.needs_tidying(),
         }
     }
 }

@@ -39,10 +39,12 @@ use super::{
     },
     peers::liveness::Liveness,
 };
+use bytes::Bytes;
 pub use gauges::Gauges;
 use lock_queues::LockQueues;
 use meridian_base::{
     error::{Error, Hint, Outcome, Reason},
+    feature::{ClusterLevel, Level},
     key::{PartitionId, Version},
 };
 use meridian_kv as kv;
@@ -54,7 +56,7 @@ use queue::WriteQueue;
 use reservations::Reservations;
 use std::sync::{
     Arc,
-    atomic::{AtomicBool, AtomicU64},
+    atomic::{AtomicBool, AtomicU64, Ordering},
 };
 use tokio::{sync::oneshot, time::Instant};
 use traffic::TrafficCounters;
@@ -140,9 +142,15 @@ pub(super) struct PartitionContext {
     pub(super) liveness: Liveness,
     pub(super) admission: Arc<Admission>,
     pub(super) proposer: Arc<Proposer>,
+    pub(super) feature_level: ClusterLevel,
 }
 
 impl PartitionContext {
+    /// Encodes a command with this quota, if all nodes can read that.
+    fn encode(&self, command: &kv::Command, quota: kv::UpkeepQuota) -> Bytes {
+        command.encode_with(self.feature_level.is_at_least(Level::UPKEEP_QUOTAS).then_some(quota))
+    }
+
     /// A group with one voter may have no other node to hear. It relies on its own clock after some seconds.
     fn may_stamp(&self, group: &Group<PartitionMachine>) -> bool {
         self.time.is_checked() || self.time.is_compared() && group.status().voters.len() == 1
@@ -219,6 +227,17 @@ impl Partition {
         self.context.may_stamp(&self.group)
     }
 
+    /// An entry without writes, which removes one quota of the rows that have expired. Call it only if [`Self::may_stamp`].
+    pub(super) fn empty_entry(&self) -> Bytes {
+        let command = kv::Command { stamp: self.context.time.stamp(), writes: Vec::new() };
+        self.context.encode(&command, kv::UpkeepQuota::STEP)
+    }
+
+    /// Says whether empty entries work off a backlog of expired rows. Entries with writes then remove only their own share.
+    pub(super) fn set_expiring(&self, is_expiring: bool) {
+        self.queue.is_expiring.store(is_expiring, Ordering::Relaxed);
+    }
+
     /// Waits until [`Self::may_stamp`].
     ///
     /// # Errors
@@ -274,7 +293,7 @@ impl Partition {
 
     /// The row for which most transactions wait at this replica, and their number.
     #[must_use]
-    pub fn busiest_row(&self) -> Option<(bytes::Bytes, usize)> {
+    pub fn busiest_row(&self) -> Option<(Bytes, usize)> {
         let rows = [self.lock_waits().queue().busiest(), self.reservations.busiest()];
         rows.into_iter().flatten().max_by_key(|(_, waiters)| *waiters)
     }

@@ -29,7 +29,10 @@ use meridian_telemetry as telemetry;
 use meridian_transport::link::SHORT_FRAME_BYTES;
 use parking_lot::Mutex;
 use std::{
-    sync::{Arc, Weak, atomic::Ordering},
+    sync::{
+        Arc, Weak,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Duration,
 };
 use tokio::time::{Instant, timeout};
@@ -43,6 +46,8 @@ pub(super) struct WriteQueue {
     reservations: Arc<Reservations>,
     lock_queues: Arc<LockQueues>,
     admission: PartitionAdmission,
+    /// See [`super::Partition::set_expiring`].
+    pub(super) is_expiring: AtomicBool,
     state: Mutex<State>,
 }
 
@@ -98,7 +103,15 @@ impl WriteQueue {
         lock_queues: Arc<LockQueues>,
         admission: PartitionAdmission,
     ) -> Arc<Self> {
-        Arc::new(Self { group, context, reservations, lock_queues, admission, state: Mutex::default() })
+        Arc::new(Self {
+            group,
+            context,
+            reservations,
+            lock_queues,
+            admission,
+            is_expiring: AtomicBool::new(false),
+            state: Mutex::default(),
+        })
     }
 
     /// Adds writes. They are answered by their deadline.
@@ -296,8 +309,12 @@ impl WriteQueue {
                 }
                 number
             };
-            let (command, queue) = (kv::Command { stamp: self.context.time.stamp(), writes }, Arc::downgrade(self));
-            self.group.propose(command.encode(), move |result| {
+
+            let command = kv::Command { stamp: self.context.time.stamp(), writes };
+            let is_expiring = self.is_expiring.load(Ordering::Relaxed);
+            let quota = if is_expiring { kv::UpkeepQuota::NONE } else { kv::UpkeepQuota::STEP };
+            let queue = Arc::downgrade(self);
+            self.group.propose(self.context.encode(&command, quota), move |result| {
                 if let Some(queue) = queue.upgrade() {
                     queue.end(number, &command.writes, result);
                 }

@@ -27,6 +27,7 @@ use crate::{
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use futures_util::future::BoxFuture;
 use meridian_base::{
+    effort,
     error::{Error, Outcome, Reason},
     feature::Level,
     key::{DRIVER, NodeId, PartitionId, position},
@@ -64,8 +65,8 @@ const PLANNED_DEADLINE: Duration = Duration::from_secs(5);
 const ASK_AGAIN_AFTER: Duration = Duration::from_millis(250);
 /// A smaller hashed partition is split in about 10 ms without sorting.
 const SORTED_ROWS_MIN: u64 = 50_000;
-/// The pause after each sorted block leaves the lock and the core to requests.
-const SORT_PAUSE: Duration = Duration::from_millis(1);
+/// A shorter history has a few thousand changes at most, which the split sorts itself.
+const SORTED_HISTORY_BYTES_MIN: u64 = effort::QUOTA_BYTES;
 
 /// Where to split a partition.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -394,26 +395,36 @@ pub(crate) fn is_due(node: &Node, partition: &placement::Partition) -> bool {
 /// Whether the map asks for a split for which this node's replica should sort its rows first.
 pub(crate) fn is_unsorted(node: &Node, map: &Map, id: PartitionId) -> bool {
     let Some(pending) = map.partition(id).and_then(|partition| partition.split.as_ref()) else { return false };
-    node.partition(id)
-        .is_some_and(|here| here.gauges().rows >= SORTED_ROWS_MIN && *here.sorted_for.lock() != Some(pending.child))
+    let Some(here) = node.partition(id) else { return false };
+    let gauges = here.gauges();
+    let is_large = gauges.rows >= SORTED_ROWS_MIN || gauges.history_bytes >= SORTED_HISTORY_BYTES_MIN;
+    is_large && *here.sorted_for.lock() != Some(pending.child)
 }
 
-/// Sorts the rows of a hashed partition by their sides, block by block. Then the split holds the lock only for a moment. It stops
-/// when the split has been applied.
+/// Sorts the history of a partition by its sides, and the rows of a hashed one, in steps. Then the split holds the lock only for a
+/// moment. It stops when the split has been applied.
 pub(crate) async fn sort(node: &Node, map: &Map, id: PartitionId) {
     let (Some(partition), Some(here)) = (map.partition(id), node.partition(id)) else { return };
     let Some(pending) = &partition.split else { return };
     *here.sorted_for.lock() = Some(pending.child);
-    let mut next = Some(Bytes::new());
-    while let Some(from) = next.take() {
+
+    // The history goes first: it stays sorted, while writes undo the sorting of blocks.
+    let mut has_unsorted_changes = true;
+    let mut next_block = Some(Bytes::new());
+    while let Some(from) = next_block.clone() {
         here.group().until_free().await;
         here.group().change_local(|machine| {
-            if machine.store().epoch() == partition.epoch.bounds {
-                next = machine.sort_for_split(&pending.at, &from);
+            if machine.store().epoch() != partition.epoch.bounds {
+                next_block = None;
+            } else if has_unsorted_changes {
+                has_unsorted_changes = machine.sort_history_for_split(&pending.at);
+            } else {
+                next_block = machine.sort_for_split(&pending.at, &from);
             }
         });
-        sleep(SORT_PAUSE).await;
+        sleep(effort::PAUSE).await;
     }
+
     node.reconcile.notify_one();
 }
 

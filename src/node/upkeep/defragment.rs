@@ -12,6 +12,7 @@
 
 use crate::{Node, Partition, limits::admission::Admission};
 use bytes::Bytes;
+use meridian_base::effort;
 use meridian_env as env;
 use std::{
     sync::{Arc, Weak},
@@ -19,10 +20,6 @@ use std::{
 };
 use tokio::{task::JoinHandle, time::Instant};
 
-/// The bytes that are copied under one lock, which takes about a millisecond.
-const STEP_BYTES: usize = 1 << 20;
-/// The pause after each step leaves the lock and the core to requests.
-const STEP_PAUSE: Duration = Duration::from_millis(2);
 /// The allocator returns free pages within this time. So a pass waits this long before it begins, and before it is judged.
 const SETTLE: Duration = Duration::from_secs(3);
 /// Old pages stay resident for a second. So a pass waits for them when the process has grown by a quarter of its spare memory, or by this.
@@ -114,9 +111,9 @@ async fn pass(partitions: Vec<Weak<Partition>>, admission: Arc<Admission>) {
         let mut next = Some(Bytes::new());
         while let Some((from, partition)) = next.take().zip(partition.upgrade()) {
             partition.group().until_free().await;
-            partition.group().change_local(|machine| next = machine.repack(&from, STEP_BYTES));
+            partition.group().change_local(|machine| next = machine.repack(&from, effort::QUOTA_BYTES as usize));
             drop(partition);
-            tokio::time::sleep(STEP_PAUSE).await;
+            tokio::time::sleep(effort::PAUSE).await;
             lowest =
                 limit_growth(lowest, GROWTH_MIN.max(memory.spare_bytes() / 4), || memory.read_resident_bytes()).await;
         }

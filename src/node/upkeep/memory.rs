@@ -4,6 +4,7 @@ use super::{
     census::Census,
     defragment::{Defragmenter, Sample},
     retention,
+    tidying::Tidying,
 };
 use crate::{MemoryUse, Meter, Node, Partition, ROW_BYTES};
 use meridian_base::key::NodeId;
@@ -51,6 +52,7 @@ pub(super) struct Watch {
     /// Rises with each heartbeat at which clients wait for memory, and falls with each other one.
     waiting_beats: u32,
     defragmenter: Defragmenter,
+    tidying: Tidying,
 }
 
 impl Watch {
@@ -72,6 +74,7 @@ impl Watch {
         let loose = guard.own_resident_bytes().map(|_| uses.other);
         let is_short = guard.is_short();
         self.defragmenter.look(node, Sample { rows: uses.rows, dead, loose, is_short, is_peak: guard.is_peak() });
+        self.tidying.look(node, census);
         self.report_waiting_clients(node);
         node.conditions.update(|own| {
             own.memory = Some(uses);

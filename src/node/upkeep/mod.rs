@@ -18,3 +18,4 @@ pub(crate) mod read_holds;
 pub(crate) mod retention;
 mod settings;
 mod symptoms;
+mod tidying;

@@ -174,6 +174,7 @@ impl Compacted for RunningReplica {
             is_idle: self.guess.lock().is_idle(self.cell.applied_index().applied()),
             is_awaited: is_wanted_for_transfer || !self.snapshots.is_durable(),
             holds_oldest: false,
+            stagger: super::snapshot_rule::stagger(self.me.id),
         })
     }
 

@@ -18,6 +18,9 @@
 //! [`LONG_DEBT_BYTES`] on, a debt as large as the stored snapshot is enough. Each of these snapshots is twice as large as the
 //! last, so together they write a loaded row at most twice.
 //!
+//! All replicas of a partition have the same debt. If they wrote their snapshots together, every quorum would have a busy disk. So
+//! each replica that is written to waits for up to a quarter more debt, by its [`stagger`].
+//!
 //! # The budget of the node
 //!
 //! A thousand small partitions would each stay below `snapshot_bytes`, and keep gigabytes together. So the sum of all debts has
@@ -25,6 +28,7 @@
 //! then those with the largest debts, until the rest fits.
 
 use crate::{config::RaftConfig, storage::growth::Growth};
+use meridian_base::key::ReplicaId;
 use std::cmp::Reverse;
 
 /// Against the rows, an entry counts this much more than its size: a start applies many small entries slowly, and each has a
@@ -43,6 +47,16 @@ const QUIET_PART: u64 = 6;
 
 /// A receiver gets a new snapshot if the stored one and the log exceed the rows by the rows divided by this.
 const TRANSFER_PART: u64 = 8;
+
+/// The unit of [`stagger`]: this many are the whole debt.
+const STAGGER_SCALE: u64 = 256;
+
+/// How much more debt a replica waits for, from 0 to a quarter of [`STAGGER_SCALE`]. Replicas of one partition mostly have
+/// successive ids, which Fibonacci hashing spreads far apart.
+pub(crate) const fn stagger(replica: ReplicaId) -> u64 {
+    const BITS: u32 = (STAGGER_SCALE / 4).ilog2();
+    replica.0.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> (u64::BITS - BITS)
+}
 
 /// How much room the disk of a node has left.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
@@ -118,6 +132,8 @@ pub(crate) struct ReplicaFacts {
     /// It held the oldest segment of the log when the node was above its budget, and has taken no snapshot since. All such
     /// replicas take one, although the first ones bring the node below the budget: only then is the segment free.
     pub(crate) holds_oldest: bool,
+    /// See [`stagger`].
+    pub(crate) stagger: u64,
 }
 
 impl ReplicaFacts {
@@ -180,8 +196,12 @@ fn is_large(config: &RaftConfig, room: Room, replica: &ReplicaFacts, is_log_shor
         (Room::Full, _) => (config.snapshot_bytes.min(32 << 10), 64),
     };
 
-    let is_long = debt.bytes() >= debt.stored.max(LONG_DEBT_BYTES);
-    debt.bytes() >= least.max(1) && (is_long || debt.cost() >= debt.rows / part)
+    // No client waits for an idle replica, and a scarce disk cannot wait.
+    let stagger = if room == Room::Enough && !replica.is_idle { replica.stagger } else { 0 };
+    let staggered = |bytes: u64| bytes.saturating_add(bytes / STAGGER_SCALE * stagger);
+
+    let is_long = debt.bytes() >= staggered(debt.stored.max(LONG_DEBT_BYTES));
+    debt.bytes() >= staggered(least.max(1)) && (is_long || debt.cost() >= staggered(debt.rows / part))
 }
 
 /// Whether the debts of a node exceed its budget.
@@ -299,6 +319,20 @@ mod tests {
         ];
         for (name, node, replica, expected) in cases {
             assert_eq!(!due(&config(), node, &[replica]).is_empty(), expected, "{name}");
+        }
+    }
+
+    #[test]
+    fn the_replicas_of_a_partition_take_their_snapshots_one_after_the_other() {
+        for first in 1..200 {
+            let is_due = |id, log| {
+                let replica = ReplicaFacts { stagger: stagger(ReplicaId(id)), ..written(1_000, 1_000, log) };
+                !due(&config(), BUSY, &[replica]).is_empty()
+            };
+            let mut logs = [first, first + 1, first + 2].map(|id| (0..2_000).find(|log| is_due(id, *log)).unwrap());
+            logs.sort_unstable();
+            assert!(logs[0] >= 1_000 && logs[2] <= 1_250, "{logs:?}");
+            assert!(logs[1] - logs[0] >= 50 && logs[2] - logs[1] >= 50, "{logs:?}");
         }
     }
 

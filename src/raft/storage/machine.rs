@@ -11,6 +11,7 @@
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use meridian_base::effort;
 use parking_lot::Mutex;
 use std::{
     any::Any,
@@ -320,7 +321,7 @@ impl<M: Machine> MachineCell<M> {
     /// Calls `change` with the machine, between two entries. It may take long.
     pub(crate) fn change(&self, change: impl FnOnce(&mut M)) {
         let mut state = self.state.write();
-        self.state.long(state.summary(), || change(&mut state.machine));
+        self.state.long(state.summary(), || effort::step(|| change(&mut state.machine)));
     }
 
     /// Applies entries under one lock. From the first long one on, they are long work.
@@ -352,7 +353,7 @@ impl<M: Machine> MachineCell<M> {
 impl<M: Machine> AnyMachine for MachineCell<M> {
     fn apply(&self, items: Vec<EntryToApply>) {
         let Some(last) = items.last().map(|item| item.at) else { return };
-        let answers = self.apply_locked(items);
+        let answers = effort::step(|| self.apply_locked(items));
         self.applied_index.reach(last.index);
         for (responder, answer) in answers {
             responder.send(answer);
@@ -393,7 +394,7 @@ impl<M: Machine> AnyMachine for MachineCell<M> {
     fn thaw(&self, generation: u64) {
         let mut state = self.state.write();
         if state.generation == generation {
-            state.machine.thaw();
+            effort::step(|| state.machine.thaw());
         }
     }
 

@@ -99,11 +99,12 @@ impl<T, S: Copy + Default> StateLock<T, S> {
     }
 
     /// Does long work. The caller holds the lock.
+    #[track_caller]
     pub(crate) fn long<R>(&self, summary: S, work: impl FnOnce() -> R) -> R {
         *self.kept.lock() = summary;
         self.is_busy.store(true, Ordering::SeqCst);
         let _busy = Busy(self);
-        env::blocking(work)
+        env::long_steps::timed(|| env::blocking(work))
     }
 
     /// Reads the state for long.

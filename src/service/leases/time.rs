@@ -47,7 +47,7 @@ impl Leadership {
             // Renewals and this entry are in the log, so there was a leader then.
             let last_ms = partition.gauges().last_version >> VERSION_COUNTER_BITS;
             *self = Self { term, since_ms: now_ms, gap_ms: now_ms.saturating_sub(last_ms) };
-            write_empty_entry(node, partition);
+            write_empty_entry(partition);
         }
     }
 

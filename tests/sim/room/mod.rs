@@ -14,6 +14,7 @@ mod disks;
 mod large_rows;
 mod memory;
 mod past;
+pub(crate) mod upkeep;
 
 #[cfg(debug_assertions)]
 pub(crate) use disks::Holder;

@@ -150,7 +150,8 @@ impl Pair {
             .iter()
             .filter(|(key, row)| (1..=self.version).contains(&row.expiry.ttl_end_ms()) && !is_locked(key));
         let due: Vec<Bytes> = due.map(|(key, _)| key.clone()).take(most).collect();
-        assert!(self.table.ended(self.version, most, is_locked).iter().map(|key| &**key).eq(&due));
+        let mut quota = UpkeepQuota { rows: most as u64, bytes: u64::MAX };
+        assert!(self.table.ended(self.version, &mut quota, is_locked).iter().map(|key| &**key).eq(&due));
         due.into_iter().for_each(|key| self.remove(key));
     }
 
@@ -187,6 +188,15 @@ impl Pair {
             .map(|(version, key, row)| ((version, Bytes::copy_from_slice(key)), row.map(|row| row.row().to_row())));
         assert_eq!(recorded.collect::<BTreeMap<_, _>>(), changes);
         self.table.end_history();
+    }
+
+    /// Takes a step that sorts the history, mostly for the usual split.
+    fn sort_history(&mut self) {
+        let (layout, at) = match self.roll(5) {
+            0 => (Layout::Ordered, self.key()),
+            _ => (Layout::Hashed, position_of_token(SORTED_AT)),
+        };
+        self.table.history_mut().map(|history| history.sort_for_split(&at, layout));
     }
 
     /// Splits the table. Goes on with one of the parts, or merges them again.
@@ -235,7 +245,12 @@ impl Pair {
             60..90 => self.snapshot(),
             90..110 => self.touch(&key),
             110..120 => check(&self.table, &self.rows),
-            dice if dice < 120 + puts => self.put(key),
+            120..124 => self.table.begin_step(),
+            124..126 => self.table.begin_writes(),
+            126..128 => self.table.compact_next_block(),
+            128..134 => self.sort_history(),
+            134 => self.table.end_step(),
+            dice if dice < 135 + puts => self.put(key),
             _ => self.remove(key),
         }
     }

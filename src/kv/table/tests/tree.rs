@@ -126,7 +126,9 @@ fn expiry_looks_only_into_blocks_and_rows_that_may_be_due() {
     let others = || tree.blocks.iter().filter(|block| block.next_end_ms == 0);
     let marked = others().count();
     tree.blocks.iter_mut().filter(|block| block.next_end_ms == 0).for_each(|block| block.leaves[0].next_end_ms = 1);
-    let read = rows_read_by(|| assert_eq!(tree.ended(6, 10, |_| false), (vec![5_000_u64.to_be_bytes().into()], 7)));
+    let mut quota = UpkeepQuota::STEP;
+    let read =
+        rows_read_by(|| assert_eq!(tree.ended(6, &mut quota, |_| false), (vec![5_000_u64.to_be_bytes().into()], 7)));
     assert_eq!(read, 1);
     assert_eq!(tree.blocks.iter().filter(|block| block.leaves[0].next_end_ms == 1).count(), marked);
 }

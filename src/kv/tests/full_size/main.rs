@@ -4,6 +4,8 @@
 
 mod one_log;
 mod replica;
+#[cfg(debug_assertions)]
+mod upkeep;
 
 use meridian_base::key::Layout;
 use meridian_kv::{Restore, Store};
