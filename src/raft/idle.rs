@@ -6,8 +6,8 @@
 //!    One message names all such groups, and is sent a few times per lease.
 //! 2. A follower of this leader that has every entry agrees and stops its timers.
 //! 3. When all followers have agreed, the leader stops its own timers.
-//! 4. The messages go on. A follower that gets none for one lease wakes and campaigns. A leader wakes if a follower has
-//!    not agreed for one lease, and its heartbeats wake the others. A request to the leader wakes it, too.
+//! 4. The messages go on. A follower that gets none for the [`SleepTimeout`] wakes and campaigns. A leader wakes if a follower has
+//!    not agreed for that time, and its heartbeats wake the others. A request to the leader wakes it, too.
 //!
 //! Safety does not depend on sleep. The lease of a sleeping leader ends like any other, so the leader needs an answer
 //! of a quorum before it serves anything, and votes are counted as always.
@@ -23,9 +23,10 @@ use crate::{
     config::RaftConfig,
     lease_lengths::LeaseLengths,
     network::pauses::LeaderPauses,
+    sleep_timeout::SleepTimeout,
     storage::state_machine::Raft,
     types::{
-        Types, answered_within,
+        Types,
         codec::{self, DecodeError, RaftDecoder},
         watch,
     },
@@ -83,8 +84,8 @@ enum State {
 struct Times {
     /// Nothing was asked of the leader since then.
     idle_since: Instant,
-    /// The leader's latest message keeps this follower asleep until then.
-    asleep_until: Instant,
+    /// When this follower last agreed to sleep.
+    told_at: Instant,
     /// On the leader: when each other member last agreed.
     agreed: BTreeMap<u64, Instant>,
 }
@@ -96,23 +97,23 @@ pub(crate) struct Sleeper {
     raft: Raft,
     pauses: LeaderPauses,
     metrics: watch::Receiver<RaftMetrics<Types>>,
-    lease: Duration,
+    timeout: Arc<SleepTimeout>,
     state: AtomicU8,
     touched: AtomicBool,
     times: Mutex<Times>,
 }
 
 impl Sleeper {
-    pub(crate) fn new(group: PartitionId, me: Replica, raft: &Raft, pauses: LeaderPauses, lease: Duration) -> Self {
+    pub(crate) fn new(group: PartitionId, me: Replica, raft: &Raft, pauses: LeaderPauses, idle: &IdleGroups) -> Self {
         let now = Instant::now();
-        let times = Times { idle_since: now, asleep_until: now, agreed: BTreeMap::new() };
+        let times = Times { idle_since: now, told_at: now, agreed: BTreeMap::new() };
         Self {
             group,
             me,
             raft: raft.clone(),
             pauses,
             metrics: raft.metrics(),
-            lease,
+            timeout: Arc::clone(&idle.timeout),
             state: AtomicU8::new(State::Awake as u8),
             touched: AtomicBool::new(false),
             times: Mutex::new(times),
@@ -190,7 +191,7 @@ impl Sleeper {
             return false;
         }
         let leads = self.leads();
-        let alive = leads || Instant::now() < self.times.lock().asleep_until;
+        let alive = leads || self.was_told_within(self.timeout.get());
         if leads || !alive {
             self.wake();
         }
@@ -214,23 +215,32 @@ impl Sleeper {
             return false;
         }
         let mut times = self.times.lock();
-        times.asleep_until = Instant::now() + self.lease;
+        times.told_at = Instant::now();
         self.sleep();
         true
     }
 
-    /// Wakes a follower that has had no message from its leader for one lease.
-    fn wake_if_leader_silent(&self) {
-        if self.is_asleep() && self.times.lock().asleep_until <= Instant::now() && !planted(Bug::SleepsOnAlone) {
+    fn was_told_within(&self, timeout: Duration) -> bool {
+        self.times.lock().told_at.elapsed() < timeout
+    }
+
+    /// Wakes a follower that has had no message from its leader for this time.
+    fn wake_if_leader_silent(&self, timeout: Duration) {
+        if self.is_asleep() && !self.was_told_within(timeout) && !planted(Bug::SleepsOnAlone) {
             self.wake();
         }
     }
 
     /// On the leader: the members to tell that the group may sleep, or none if it may not. This replica sleeps once all
     /// of them have agreed, and wakes when an agreement is missing.
-    fn members_to_tell(&self, sleep_after: Duration) -> Vec<(NodeId, IdleGroup)> {
+    fn members_to_tell(
+        &self,
+        sleep_after: Duration,
+        timeout: Duration,
+        endpoint: &Endpoint,
+    ) -> Vec<(NodeId, IdleGroup)> {
         let asked = self.touched.swap(false, Ordering::Relaxed);
-        let Some(others) = self.others_if_settled() else {
+        let Some(others) = self.others_if_settled(timeout, endpoint) else {
             self.wake();
             self.times.lock().idle_since = Instant::now();
             return Vec::new();
@@ -244,7 +254,7 @@ impl Sleeper {
             return Vec::new();
         }
         let agreed = |(_, idle_group): &(NodeId, IdleGroup)| {
-            times.agreed.get(&idle_group.to.0).is_some_and(|at| now.duration_since(*at) < self.lease)
+            times.agreed.get(&idle_group.to.0).is_some_and(|at| now.duration_since(*at) < timeout)
         };
         if others.iter().all(agreed) {
             self.sleep();
@@ -257,11 +267,11 @@ impl Sleeper {
     }
 
     /// On the leader: the other members, if this replica has applied its whole log, and each of them has the same log
-    /// and has answered within the last lease. `None` otherwise.
+    /// and is on a node that was heard within the timeout. `None` otherwise.
     ///
-    /// The answers matter when only the leader's own messages arrive: such a leader must not keep the others from an
-    /// election. While it sleeps, it sends no heartbeats, and their agreements take the place of the answers.
-    fn others_if_settled(&self) -> Option<Vec<(NodeId, IdleGroup)>> {
+    /// A leader whose own messages arrive, but who hears nothing, must not keep the others from an election. The answers to its
+    /// heartbeats are not required, because an overloaded node gives them late. While it sleeps, the agreements show the contact.
+    fn others_if_settled(&self, timeout: Duration, endpoint: &Endpoint) -> Option<Vec<(NodeId, IdleGroup)>> {
         let metrics = self.metrics.borrow();
         let membership = metrics.membership_config.membership();
         let last = metrics.last_log_index?;
@@ -274,10 +284,10 @@ impl Sleeper {
             && same(metrics.last_applied.map(|at| at.index));
         let replication = metrics.replication.as_ref().filter(|_| settled)?;
         let term = metrics.current_term;
-        let answers = |id: &u64| self.is_asleep() || answered_within(&metrics, *id, self.lease);
+        let is_heard = |node| self.is_asleep() || endpoint.last_contact(node).is_some_and(|ago| ago < timeout);
         let mut others = Vec::new();
         for (id, node) in membership.nodes().filter(|(id, _)| **id != self.me.id.0) {
-            replication.get(id).filter(|at| same(at.map(|at| at.index)) && answers(id))?;
+            replication.get(id).filter(|at| same(at.map(|at| at.index)) && is_heard(*node))?;
             let (group, leader, to) = (self.group, self.me.id, ReplicaId(*id));
             others.push((*node, IdleGroup { group, leader, to, term, last }));
         }
@@ -303,6 +313,7 @@ pub(crate) type Sleepers = Arc<RwLock<BTreeMap<PartitionId, Arc<Sleeper>>>>;
 pub(crate) struct IdleGroups {
     endpoint: Arc<Endpoint>,
     sleepers: Sleepers,
+    timeout: Arc<SleepTimeout>,
 }
 
 impl IdleGroups {
@@ -312,7 +323,8 @@ impl IdleGroups {
         let sleepers = Sleepers::default();
         let service = SleepService { sleepers: Arc::clone(&sleepers), may_sleep: config.sleep_after_ms > 0 };
         endpoint.register(Kind::Sleep, Arc::new(service));
-        let idle = Arc::new(Self { endpoint: Arc::clone(endpoint), sleepers });
+        let timeout = Arc::new(SleepTimeout::new(config.lease()));
+        let idle = Arc::new(Self { endpoint: Arc::clone(endpoint), sleepers, timeout });
         env::spawn(run(Arc::downgrade(&idle), config.clone(), leases));
         idle
     }
@@ -323,6 +335,20 @@ impl IdleGroups {
 
     pub(crate) fn remove(&self, group: PartitionId) {
         self.sleepers.write().remove(&group);
+    }
+
+    /// Names idle groups to a node. The future takes its answer, also a late one. Until then, the previous agreements count.
+    fn tell(&self, node: NodeId, groups: Vec<IdleGroup>) -> impl Future<Output = ()> + use<> {
+        let sent_at = Instant::now();
+        let answer = self.endpoint.call(node, Kind::Sleep, encode(&groups), self.timeout.longest());
+        let sleepers = Arc::clone(&self.sleepers);
+        let timeout = Arc::clone(&self.timeout);
+
+        async move {
+            let Ok(answer) = answer.await else { return };
+            timeout.note_delay(sent_at.elapsed(), Instant::now());
+            take_answers(&sleepers, &groups, &answer);
+        }
     }
 }
 
@@ -338,33 +364,33 @@ async fn run(idle: Weak<IdleGroups>, config: RaftConfig, leases: Arc<LeaseLength
     // On a long link, the next messages leave before these are answered.
     let mut answers = FuturesUnordered::new();
     loop {
-        tokio::select! {
+        let due = tokio::select! {
             biased;
             Some(()) = answers.next(), if !answers.is_empty() => continue,
-            _ = ticks.tick() => {}
-        }
+            due = ticks.tick() => due,
+        };
         let Some(idle) = idle.upgrade() else { return };
         if leases.shortest() < leases.own() {
             ticks.reset_after(leases.shortest() / MESSAGES_PER_LEASE);
         }
+
+        // First, because the messages that this node has missed by its own delay may still be unread.
+        idle.timeout.note_delay(due.elapsed(), Instant::now());
+        let timeout = idle.timeout.get();
+
         let mut messages: BTreeMap<NodeId, Vec<IdleGroup>> = BTreeMap::new();
         for sleeper in idle.sleepers.read().values() {
             if sleeper.leads() {
-                for (node, idle_group) in sleeper.members_to_tell(sleep_after) {
+                for (node, idle_group) in sleeper.members_to_tell(sleep_after, timeout, &idle.endpoint) {
                     messages.entry(node).or_default().push(idle_group);
                 }
             } else {
-                sleeper.wake_if_leader_silent();
+                sleeper.wake_if_leader_silent(timeout);
             }
         }
+
         let calls = messages.iter().flat_map(|(node, all)| all.chunks(GROUPS_MAX).map(move |groups| (*node, groups)));
-        for (node, groups) in calls {
-            let answer = idle.endpoint.call(node, Kind::Sleep, encode(groups), config.lease());
-            let groups = groups.to_vec();
-            let sleepers = Arc::clone(&idle.sleepers);
-            // If an answer is missing, the previous agreement counts until it is one lease old.
-            answers.push(async move { take_answers(&sleepers, &groups, &answer.await.unwrap_or_default()) });
-        }
+        answers.extend(calls.map(|(node, groups)| idle.tell(node, groups.to_vec())));
     }
 }
 

@@ -43,6 +43,7 @@ mod recorded;
 #[cfg(test)]
 mod released_tests;
 mod replica;
+mod sleep_timeout;
 mod storage;
 #[cfg(test)]
 mod tests;

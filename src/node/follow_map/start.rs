@@ -70,7 +70,9 @@ pub(crate) fn plan(node: &Node, map: &Map) -> VecDeque<Stored> {
         return VecDeque::new();
     }
     let mut plan: Vec<Stored> = env::blocking(|| wanted.into_iter().filter_map(stored).collect());
-    plan.sort_by_key(|one| (one.partition.id != DRIVER, one.bytes));
+    // All nodes open their small replicas in the same order. A group sleeps only when all its members run, and awake groups
+    // would take the CPU time that opening the others needs.
+    plan.sort_by_key(|one| (one.partition.id != DRIVER, one.bytes.max(OWN_THREAD_BYTES), one.partition.id));
     warn_if_too_large(node, &plan);
 
     let mut opening = node.loading.opening.lock();

@@ -165,7 +165,7 @@ impl RunningReplica {
         let raft = built.map_err(|fatal| OpenError::State(fatal.to_string()))?;
         pauses.watch(raft.metrics());
         network.fast_quorum.watch(raft.metrics());
-        let sleeper = Arc::new(Sleeper::new(group, me, &raft, pauses, hub.config.lease()));
+        let sleeper = Arc::new(Sleeper::new(group, me, &raft, pauses, &hub.idle));
         let (leadership, _) = watch::channel(Leadership::default());
         let leader = Leader {
             raft: raft.clone(),
