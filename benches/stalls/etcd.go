@@ -7,6 +7,7 @@ import (
 	"io"
 	"os"
 	"path/filepath"
+	"slices"
 	"time"
 
 	etcd "go.etcd.io/etcd/client/v3"
@@ -61,13 +62,13 @@ func (s *etcdStore) upkeep() []upkeep {
 			return s.putWith(keys, etcd.WithLease(must(s.client.Grant(ctx, int64(time.Until(end).Seconds()))).ID))
 		}
 	}
-	return []upkeep{
+	areGone := func() bool { return len(must(s.client.Leases(ctx)).Leases) == 0 }
+
+	return slices.Concat([]upkeep{
 		{"snapshot", nil, compact},
 		{"scrub", nil, hash},
 		{"backup", nil, s.save},
-		massExpiry(expiring, func() bool { return len(must(s.client.Leases(ctx)).Leases) == 0 }),
-		{"move", nil, s.addMember},
-	}
+	}, expiries(expiring, areGone), []upkeep{{"move", nil, s.addMember}})
 }
 
 func (s *etcdStore) save() {

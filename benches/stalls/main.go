@@ -35,7 +35,7 @@ var (
 	storeName = flag.String("store", "Meridian", "Meridian, etcd or Valkey; etcd and valkey-server must be on the path")
 	mebibytes = flag.Int("mib", 1024, "size of the rows")
 	rate      = flag.Int("rate", 1000, "calls per second, of which half are puts")
-	least     = flag.Duration("length", 10*time.Second, "shortest measurement")
+	least     = flag.Duration("length", 30*time.Second, "shortest measurement")
 	only      = flag.String("only", "", "measure only the upkeep whose name matches this regular expression")
 	ctx       = context.Background()
 	noise     = randomBytes(1 << 20)
@@ -55,8 +55,9 @@ type upkeep struct {
 }
 
 type result struct {
-	Store   string  `json:"store"`
-	Upkeep  string  `json:"upkeep"`
+	Store  string `json:"store"`
+	Upkeep string `json:"upkeep"`
+	// How long the upkeep took. The measurement can be longer.
 	Seconds float64 `json:"seconds"`
 	Failed  int     `json:"failed"`
 	P99     float64 `json:"p99_ms"`
@@ -83,11 +84,11 @@ func key(prefix string, number int) string { return fmt.Sprintf("%s%09d", prefix
 // value cannot be compressed.
 func value() []byte { return noise[rand.N(len(noise)-valueBytes):][:valueBytes] }
 
-// fill writes every `step`th key with a prefix, in batches.
-func fill(prefix string, step int, write func(keys []string) error) {
+// fill writes every `step`th key with a prefix and a suffix, in batches.
+func fill(prefix, suffix string, step int, write func(keys []string) error) {
 	var keys []string
 	for number := 0; number < rows(); number += step {
-		keys = append(keys, key(prefix, number))
+		keys = append(keys, key(prefix, number)+suffix)
 	}
 
 	batches := make(chan []string)
@@ -106,34 +107,39 @@ func fill(prefix string, step int, write func(keys []string) error) {
 	writers.Wait()
 }
 
-// massExpiry lets further rows expire at one moment. `writer` returns a function that writes such rows.
-func massExpiry(writer func(end time.Time) func([]string) error, areGone func() bool) upkeep {
-	prepare := func() {
-		end := time.Now().Add(2*settling + time.Duration(rows()/changedOneIn)*100*time.Microsecond)
-		fill("t", changedOneIn, writer(end))
-		if time.Until(end) < settling {
-			log.Panic("the rows were not written in time before they expire")
+// expiries let further rows expire at one moment: neighbours, and then rows that lie between the others.
+// `writer` returns a function that writes such rows.
+func expiries(writer func(end time.Time) func([]string) error, areGone func() bool) []upkeep {
+	prepare := func(prefix, suffix string) func() {
+		return func() {
+			end := time.Now().Add(2*settling + time.Duration(rows()/changedOneIn)*100*time.Microsecond)
+			fill(prefix, suffix, changedOneIn, writer(end))
+			if time.Until(end) < settling {
+				log.Panic("the rows were not written in time before they expire")
+			}
+			time.Sleep(time.Until(end) - 2*time.Second)
 		}
-		time.Sleep(time.Until(end) - 2*time.Second)
 	}
-	return upkeep{"mass expiry", prepare, func() { loopback.Await("the rows are gone", areGone) }}
+	await := func() { loopback.Await("the rows are gone", areGone) }
+	return []upkeep{{"mass expiry", prepare("t", ""), await}, {"scattered expiry", prepare("k", "t"), await}}
 }
 
 // measure times each call from when it was due, so a stall also counts for the calls that it delays.
 func measure(s store, work upkeep) result {
+	found := result{Store: *storeName, Upkeep: work.name}
+	began := time.Now()
 	running, end := context.WithCancel(ctx)
 	go func() {
 		defer end()
 		if work.run != nil {
 			work.run()
+			found.Seconds = time.Since(began).Seconds()
 		}
 	}()
 
-	found := result{Store: *storeName, Upkeep: work.name}
 	var lock sync.Mutex
 	var times []float64
 	var calls sync.WaitGroup
-	began := time.Now()
 	for due := began; running.Err() == nil || due.Sub(began) < *least; due = due.Add(time.Second / time.Duration(*rate)) {
 		time.Sleep(time.Until(due))
 		calls.Go(func() {
@@ -147,7 +153,6 @@ func measure(s store, work upkeep) result {
 			}
 		})
 	}
-	found.Seconds = time.Since(began).Seconds()
 	calls.Wait()
 
 	slices.Sort(times)
@@ -179,7 +184,7 @@ func main() {
 	defer os.RemoveAll(all.Dir)
 	defer all.Stop()
 	s := start(all)
-	fill("k", 1, s.putAll)
+	fill("k", "", 1, s.putAll)
 
 	for _, work := range append([]upkeep{{name: "rest"}}, s.upkeep()...) {
 		if !wanted.MatchString(work.name) {

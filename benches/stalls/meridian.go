@@ -9,6 +9,7 @@ import (
 	"log"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"time"
 
@@ -60,7 +61,7 @@ func (s *meridianStore) upkeep() []upkeep {
 	}
 	fillHistory := func() {
 		s.Run("keyspace alter default --history 10m")
-		fill("k", changedOneIn, s.putAll)
+		fill("k", "", changedOneIn, s.putAll)
 		s.awaitQuietDisk()
 	}
 	move := func() {
@@ -69,16 +70,18 @@ func (s *meridianStore) upkeep() []upkeep {
 		s.Run("node decommission " + s.Nodes[replicas-1].Address)
 	}
 
-	return []upkeep{
+	areGone := func() bool { return int(must(s.rows.Count(ctx, meridian.Prefix("")))) == rows() }
+
+	return slices.Concat([]upkeep{
 		{"snapshot", s.provokeSnapshot, func() { loopback.Await("the snapshots are stored", func() bool { return !s.writesSnapshot() }) }},
 		{"scrub", nil, s.command("cluster verify")},
 		{"backup", nil, s.command("backup create " + filepath.Join(s.Dir, "backup"))},
-		massExpiry(expiring, func() bool { return must(s.rows.Count(ctx, meridian.Prefix("t"))) == 0 }),
+	}, expiries(expiring, areGone), []upkeep{
 		{"kill and start", nil, func() { s.restartUntilHealthy(0, func(string) {}) }},
 		{"repair", nil, func() { s.restartUntilHealthy(1, s.loseDisk) }},
 		{"move", nil, move},
 		{"split", fillHistory, s.command("partition split --keyspace default --at " + key("k", rows()/2))},
-	}
+	})
 }
 
 func (s *meridianStore) restartUntilHealthy(index int, meanwhile func(folder string)) {
@@ -99,7 +102,7 @@ func (s *meridianStore) loseDisk(folder string) {
 // provokeSnapshot overwrites rows until a node begins a snapshot, for which there is no command.
 func (s *meridianStore) provokeSnapshot() {
 	for began := time.Now(); !s.writesSnapshot(); {
-		fill("k", max(1, rows()/(8*batchRows)), s.putAll)
+		fill("k", "", max(1, rows()/(8*batchRows)), s.putAll)
 		if time.Since(began) > loopback.Patience {
 			log.Panic("no node begins a snapshot")
 		}

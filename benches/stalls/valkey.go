@@ -5,6 +5,7 @@ package main
 import (
 	"context"
 	"errors"
+	"slices"
 	"strings"
 	"time"
 
@@ -104,10 +105,12 @@ func (s *valkeyStore) upkeep() []upkeep {
 		s.awaitInfo(0, "rdb_bgsave_in_progress:0")
 	}
 
-	return []upkeep{
+	areGone := func() bool { return must(s.send(ctx, 0, "DBSIZE").AsInt64()) == int64(rows()) }
+
+	return slices.Concat([]upkeep{
 		{"snapshot", nil, rewrite},
 		{"backup", nil, save},
-		massExpiry(s.expiring, func() bool { return must(s.send(ctx, 0, "DBSIZE").AsInt64()) == int64(rows()) }),
+	}, expiries(s.expiring, areGone), []upkeep{
 		{"move", nil, s.addNode},
-	}
+	})
 }
