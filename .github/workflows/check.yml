@@ -41,7 +41,9 @@ jobs:
       - run: rustup component add clippy rustfmt
       - name: Install what .ci/soak needs
         if: startsWith(matrix.command, '.ci/soak')
-        run: .ci/run programs
+        run: |
+          .ci/run programs
+          apt-get install -yqq --no-install-recommends qemu-system-x86 cpio xz-utils e2fsprogs xfsprogs btrfs-progs
       - run: ${{ matrix.command }}
       - uses: actions/upload-artifact@v4
         if: failure()

@@ -12,6 +12,7 @@
 //! | `lease_lengths` | how long the promises of this node last, also over a restart with other settings |
 //! | `storage` | what one replica stores: its log, its machine, its snapshots |
 //! | `network` | requests to the other replicas, and when they are sent |
+//! | `sleep_timeout` | how long a message about sleep counts |
 //! | `idle` | idle groups stop their heartbeats and timers |
 //! | `reads` | read indexes, and the check that a leader still leads |
 //! | `replica` | a running replica, how it begins with a state, and how it is recovered |

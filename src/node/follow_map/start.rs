@@ -70,14 +70,18 @@ pub(crate) fn plan(node: &Node, map: &Map) -> VecDeque<Stored> {
         return VecDeque::new();
     }
     let mut plan: Vec<Stored> = env::blocking(|| wanted.into_iter().filter_map(stored).collect());
-    // All nodes open their small replicas in the same order. A group sleeps only when all its members run, and awake groups
-    // would take the CPU time that opening the others needs.
-    plan.sort_by_key(|one| (one.partition.id != DRIVER, one.bytes.max(OWN_THREAD_BYTES), one.partition.id));
+    plan.sort_by_key(|one| opening_rank(one.partition.id, one.bytes));
     warn_if_too_large(node, &plan);
 
     let mut opening = node.loading.opening.lock();
     plan.iter().for_each(|one| opening.add(one.partition.id, one.bytes, replicas.loaded(one.partition.id)));
     plan.into()
+}
+
+/// All nodes open their small replicas in the same order, although their sizes differ a little. A group sleeps only when all its
+/// members run, and awake groups would take the CPU time that opening the others needs.
+fn opening_rank(id: PartitionId, bytes: u64) -> impl Ord {
+    (id != DRIVER, bytes.max(OWN_THREAD_BYTES), id)
 }
 
 /// The start goes on, because the machine may have swap, and a log may only overwrite or delete rows.
@@ -233,6 +237,13 @@ async fn off_workers<T>(mut work: BoxFuture<'_, T>) -> T {
 mod tests {
     use super::*;
     use std::sync::mpsc;
+
+    #[test]
+    fn small_replicas_are_opened_in_the_order_of_their_ids_and_before_large_ones() {
+        let mut stored = [(11, 9 << 20), (12, 1 << 20), (14, 100), (13, 900), (DRIVER.0, 20 << 20)];
+        stored.sort_by_key(|(id, bytes)| opening_rank(PartitionId(*id), *bytes));
+        assert_eq!(stored.map(|(id, _)| id), [DRIVER.0, 13, 14, 12, 11]);
+    }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
     async fn two_replays_and_other_tasks_run_at_once_with_one_worker() {

@@ -3,6 +3,7 @@
 use super::world::{World, eventually, pair, within};
 use crate::{LeadershipCheck, RaftConfig, ReadIndexError, WriteError};
 use meridian_base::key::NodeId;
+use meridian_transport::memory::Shape;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
@@ -61,6 +62,22 @@ async fn an_idle_group_sleeps_and_answers_at_once_when_asked() {
         }
     }
     assert_eq!((world.led_by(), world.term()), (leader, term), "nobody campaigned");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_group_stays_asleep_while_its_nodes_get_slow() {
+    let world = World::asleep().await;
+    let term = world.term();
+
+    // In the end, an answer takes two leases.
+    for tenths in 1..=10 {
+        world.network.shape_all(Shape::delay(RaftConfig::default().lease() * tenths / 10));
+        for _ in 0..30 {
+            sleep(SLEEP_AFTER / 10).await;
+            assert_eq!(world.sleepers(), 3, "with a delay of {tenths} tenths of a lease");
+        }
+    }
+    assert_eq!(world.term(), term);
 }
 
 #[tokio::test(start_paused = true)]
