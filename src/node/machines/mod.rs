@@ -376,6 +376,10 @@ impl Machine for PartitionMachine {
         Some(replies)
     }
 
+    fn has_backlog(&self) -> bool {
+        self.store.has_expiry_backlog()
+    }
+
     fn is_watched(&self) -> bool {
         !self.watchers.is_empty()
     }

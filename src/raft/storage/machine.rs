@@ -60,6 +60,11 @@ pub trait Machine: Send + Sync + Sized + 'static {
         Some(self.apply(at, command.clone()))
     }
 
+    /// Whether each of the next commands will do a step of upkeep. They are then applied one by one, and others run in between.
+    fn has_backlog(&self) -> bool {
+        false
+    }
+
     /// Whether a snapshot may begin. False while the log is still needed to recreate something that is not durable
     /// elsewhere, such as the child of a split. The log is purged after a snapshot.
     fn may_freeze(&self) -> bool {
@@ -144,6 +149,7 @@ pub(crate) struct MachineCell<M> {
     state: StateLock<State<M>, Summary>,
     /// Callers can wait here until an index is applied.
     pub applied_index: AppliedIndex,
+    has_backlog: AtomicBool,
 }
 
 struct State<M> {
@@ -237,6 +243,8 @@ impl<M: Machine> AnyRestorer for ErasedRestorer<M> {
 pub(crate) trait AnyMachine: Send + Sync + 'static {
     /// Applies the entries in order, and then sends the replies.
     fn apply(&self, items: Vec<EntryToApply>);
+    /// See [`Machine::has_backlog`]. This is as of the last [`Self::apply`], and takes no lock.
+    fn has_backlog(&self) -> bool;
     /// See [`Machine::may_freeze`].
     fn may_freeze(&self) -> bool;
     /// See [`Machine::holds_log`].
@@ -280,7 +288,8 @@ impl<M: Machine> MachineCell<M> {
     /// A cell with `machine`, which has applied everything up to `applied`.
     pub(crate) fn new(machine: M, applied: LogPosition) -> Self {
         let applied_index = AppliedIndex { applied: applied.index.into(), ..AppliedIndex::default() };
-        Self { state: StateLock::new(State { machine, applied, generation: 0 }), applied_index }
+        let state = StateLock::new(State { machine, applied, generation: 0 });
+        Self { state, applied_index, has_backlog: AtomicBool::new(false) }
     }
 
     pub(crate) fn into_machine(self) -> M {
@@ -346,6 +355,8 @@ impl<M: Machine> MachineCell<M> {
             });
             break;
         }
+
+        self.has_backlog.store(state.machine.has_backlog(), Ordering::Relaxed);
         answers
     }
 }
@@ -358,6 +369,10 @@ impl<M: Machine> AnyMachine for MachineCell<M> {
         for (responder, answer) in answers {
             responder.send(answer);
         }
+    }
+
+    fn has_backlog(&self) -> bool {
+        self.has_backlog.load(Ordering::Relaxed)
     }
 
     fn may_freeze(&self) -> bool {

@@ -128,10 +128,10 @@ impl RaftStateMachine<Types> for StateMachine {
             let entry = entry?;
             bytes += log::entry_size(&entry.0);
             items.push(self.item(entry));
-            if items.len() >= APPLY_ENTRIES || bytes >= APPLY_BYTES {
+            if items.len() >= APPLY_ENTRIES || bytes >= APPLY_BYTES || self.cell.has_backlog() {
                 items.pop_if(|item| item.responder.is_none() && planted(Bug::FullBatchLosesEntry));
                 self.apply_batch(std::mem::take(&mut items), std::mem::take(&mut bytes))?;
-                // Lets readers and other groups run during a long replay.
+                // Lets readers and other groups run during a long replay, and between steps of upkeep.
                 tokio::task::yield_now().await;
             }
         }

@@ -48,7 +48,9 @@ pub(super) const fn limit(young: u64, slack: u64) -> u64 {
     young + young / 5 + slack
 }
 
-/// The number of series in a page of metrics. The buckets of a histogram count as one.
+/// The number of series in a page of metrics. The buckets of a histogram count as one. Long steps are left out: their series
+/// are lines of the source code, and which of them appear depends on the load of the machine.
 pub(super) fn series_in(page: &str) -> u64 {
-    page.lines().filter(|line| line.starts_with("meridian_") && !line.contains("_bucket{")).count() as u64
+    let is_counted = |line: &&str| !line.contains("_bucket{") && !line.starts_with("meridian_long_steps_total{");
+    page.lines().filter(|line| line.starts_with("meridian_")).filter(is_counted).count() as u64
 }
