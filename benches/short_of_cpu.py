@@ -1,7 +1,8 @@
 #!/usr/bin/env python3
-"""Restarts three nodes that have many keyspaces and little CPU time. Prints when all keyspaces have answered, and when all sleep.
+"""Restarts three nodes that have many keyspaces and little CPU time. Needs Linux.
 
-The quota of a container is imitated: a node is stopped for the rest of each period in which it has used its share. Needs Linux.
+Prints when all keyspaces have answered a read, and when all of them sleep again. The quota of a container is imitated:
+a node is stopped while it has used more than its share.
 """
 
 import argparse
@@ -89,6 +90,9 @@ def measure(program: str, folder: str, keyspaces: int, cores: float) -> None:
         with ThreadPoolExecutor(READERS) as pool:
             list(pool.map(lambda name: must(*words, name, deadline=deadline), names))
 
+    def is_healthy() -> bool:
+        return run("cluster", "status", "-o", "plain").stdout.strip() == b"healthy"
+
     def is_asleep() -> bool:
         return all(sleeping_replicas(node) >= keyspaces for node in NODES)
 
@@ -97,7 +101,7 @@ def measure(program: str, folder: str, keyspaces: int, cores: float) -> None:
         for node in NODES:
             start(stack, program, folder, node, None)
         must("init", deadline=deadline)
-        until(lambda: run("cluster", "status", "-o", "plain").stdout.strip() == b"healthy", "the cluster is healthy", deadline)
+        until(is_healthy, "the cluster is healthy", deadline)
         for_each_keyspace("keyspace", "create", deadline=deadline)
         for_each_keyspace("kv", "put", "key", "value", "--keyspace", deadline=deadline)
         until(is_asleep, "the new partitions sleep", deadline)
