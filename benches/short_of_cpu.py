@@ -86,9 +86,17 @@ def measure(program: str, folder: str, keyspaces: int, cores: float) -> None:
     def must(*words: str, deadline: float) -> None:
         until(lambda: run(*words).returncode == 0, " ".join(words), deadline)
 
-    def for_each_keyspace(*words: str, deadline: float) -> None:
+    def for_each_keyspace(line: str, deadline: float) -> None:
+        """Each client is one shell, because a new client loads the whole map."""
+        shell = [program, "shell", "--stop-on-error", "--deadline", f"{WAIT_S}s", "--endpoints", address(1)]
+
+        def run_script(first: int) -> None:
+            script = "".join(f"{line} {name}\n" for name in names[first::READERS]).encode()
+            left = deadline - time.monotonic()
+            subprocess.run(shell, input=script, stdout=subprocess.DEVNULL, check=True, timeout=left)
+
         with ThreadPoolExecutor(READERS) as pool:
-            list(pool.map(lambda name: must(*words, name, deadline=deadline), names))
+            list(pool.map(run_script, range(READERS)))
 
     def is_healthy() -> bool:
         return run("cluster", "status", "-o", "plain").stdout.strip() == b"healthy"
@@ -102,15 +110,16 @@ def measure(program: str, folder: str, keyspaces: int, cores: float) -> None:
             start(stack, program, folder, node, None)
         must("init", deadline=deadline)
         until(is_healthy, "the cluster is healthy", deadline)
-        for_each_keyspace("keyspace", "create", deadline=deadline)
-        for_each_keyspace("kv", "put", "key", "value", "--keyspace", deadline=deadline)
+        for_each_keyspace("keyspace create", deadline)
+        for_each_keyspace("put key value --keyspace", deadline)
         until(is_asleep, "the new partitions sleep", deadline)
 
     with ExitStack() as stack:
         began = time.monotonic()
         for node in NODES:
             start(stack, program, folder, node, cores)
-        for_each_keyspace("kv", "get", "key", "--keyspace", deadline=began + WAIT_S)
+        must("node", "list", deadline=began + WAIT_S)
+        for_each_keyspace("get key --keyspace", began + WAIT_S)
         print(f"all keyspaces have answered after {time.monotonic() - began:.0f} s", flush=True)
         until(is_asleep, "all partitions sleep", began + WAIT_S)
         print(f"all sleep after {time.monotonic() - began:.0f} s")
