@@ -91,6 +91,23 @@ async fn nodes_with_rows_stay_in_their_cluster_whatever_a_stranger_says() {
     assert_eq!(ids(&stranger).await.len(), 1);
 }
 
+/// The members know a new node before it knows them. That lasts only a moment, so a node without its data stands in for it.
+#[tokio::test]
+async fn members_do_not_repeat_the_advice_of_a_node_that_has_not_joined() {
+    let mut fleet = Fleet::start(3, &[]).await;
+    fleet.kill([2]);
+    fs::remove_dir_all(fleet.data(2)).unwrap();
+    let known = fleet.log_of(0).len();
+    fleet.start_alone(2, &[]);
+
+    let log = eventually(PATIENCE, "a line about that node", || async {
+        let log = fleet.log_of(0).split_off(known);
+        if log.contains("a node has not finished joining yet") { Ok(log) } else { Err(log) }
+    })
+    .await;
+    assert!(!log.contains("meridian init"), "{log}");
+}
+
 /// On a busy machine, one node can start long after the others.
 #[tokio::test]
 #[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
