@@ -70,9 +70,16 @@ async fn the_log_of_an_idle_group_is_purged_although_it_is_smaller_than_the_stat
     let mut last = 0;
     for n in 0..200 {
         last = world.write(&format!("key{n}"), "x".repeat(4_000)).await;
+        // By themselves, the replicas take their snapshots at different times.
+        if n == 100 {
+            world.agree(last).await;
+            for group in world.groups.values() {
+                group.snapshot_now(within(5_000)).await.unwrap();
+            }
+        }
     }
-    let longest = world.groups.values().map(|group| group.status().log_bytes).max();
-    assert!(longest > Some(60_000), "new rows add as much to the state as to the log: {longest:?}");
+    let shortest = world.groups.values().map(|group| group.status().log_bytes).min();
+    assert!(shortest > Some(300_000), "new rows add as much to the state as to the log: {shortest:?}");
     eventually("every log was purged", || {
         world.groups.values().all(|group| group.status().snapshot == last && group.status().log_bytes < 10_000)
     })
