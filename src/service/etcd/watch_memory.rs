@@ -1,6 +1,7 @@
 //! Limits the memory that the watches of one store take on a node, so that idle streams cannot stop the writes of other stores.
 
 use meridian_base::key::Span;
+use meridian_node::MemoryUse;
 use std::sync::{
     Arc,
     atomic::{AtomicU64, Ordering::Relaxed},
@@ -12,6 +13,12 @@ const WATCH_BYTES: u64 = 512;
 const MEMORY_PART: u64 = 4;
 /// They may always take this much. A full stream of watches with usual keys fits.
 const LIMIT_BYTES_MIN: u64 = 64 << 20;
+/// A watch with more bytes has long keys. In a small container, the limit above would let a few of these take all free memory.
+const USUAL_WATCH_BYTES_MAX: u64 = 4 << 10;
+/// With such a watch, the watches may take only this part of the memory that would be free without them.
+const FREE_PART: u64 = 4;
+/// They may always take this much.
+const LONG_LIMIT_BYTES_MIN: u64 = 4 << 20;
 
 /// The bytes of all watches of a store.
 #[derive(Debug, Default)]
@@ -24,13 +31,13 @@ pub(super) struct CountedWatch {
 }
 
 impl WatchMemory {
-    /// Counts a watch of these keys. `memory_bytes_max` is 0 if the node has no limit.
+    /// Counts a watch of these keys.
     ///
     /// # Errors
     /// The reason for the client, if it does not fit.
-    pub(super) fn count(self: &Arc<Self>, keys: &Span, memory_bytes_max: u64) -> Result<CountedWatch, String> {
-        let limit = if memory_bytes_max == 0 { u64::MAX } else { LIMIT_BYTES_MIN.max(memory_bytes_max / MEMORY_PART) };
+    pub(super) fn count(self: &Arc<Self>, keys: &Span, memory: &MemoryUse) -> Result<CountedWatch, String> {
         let bytes = WATCH_BYTES + (keys.start.len() + keys.end.as_ref().map_or(0, |end| end.len())) as u64;
+        let limit = self.limit_for(bytes, memory);
 
         match self.0.fetch_update(Relaxed, Relaxed, |used| Some(used + bytes).filter(|sum| *sum <= limit)) {
             Ok(_) => Ok(CountedWatch { memory: Arc::clone(self), bytes }),
@@ -39,10 +46,45 @@ impl WatchMemory {
             }
         }
     }
+
+    /// The most bytes of all watches, together with a new one of this size.
+    fn limit_for(&self, bytes: u64, memory: &MemoryUse) -> u64 {
+        if memory.limit == 0 {
+            return u64::MAX;
+        }
+
+        let usual = LIMIT_BYTES_MIN.max(memory.limit / MEMORY_PART);
+        if bytes <= USUAL_WATCH_BYTES_MAX {
+            return usual;
+        }
+
+        let free = memory.limit.saturating_sub(memory.used) + self.0.load(Relaxed);
+        (free / FREE_PART).clamp(LONG_LIMIT_BYTES_MIN, usual)
+    }
 }
 
 impl Drop for CountedWatch {
     fn drop(&mut self) {
         self.memory.0.fetch_sub(self.bytes, Relaxed);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn long_keys_get_a_part_of_the_free_memory_and_usual_ones_still_fit_on_a_full_node() {
+        let fitting = |key_bytes: usize, free_mib: u64| {
+            let watches = Arc::<WatchMemory>::default();
+            let memory = MemoryUse { limit: 200 << 20, used: (200 - free_mib) << 20, ..MemoryUse::default() };
+            let keys = Span { start: vec![0; key_bytes - WATCH_BYTES as usize].into(), end: None };
+            let counted: Vec<_> = (0..100_000).map_while(|_| watches.count(&keys, &memory).ok()).collect();
+            counted.len()
+        };
+
+        // The figure of the free memory stays old during a burst, so the watches get a third of it.
+        assert_eq!([0, 45, 200].map(|free_mib| fitting(1 << 20, free_mib)), [4, 14, 64]);
+        assert_eq!(fitting(1 << 10, 0), 65_536);
     }
 }

@@ -17,6 +17,9 @@ use tokio_tungstenite::tungstenite::protocol::frame::{
 /// A multiple of four, so that each fragment can keep the mask of its frame.
 const FRAGMENT_BYTES: u64 = 16 << 10;
 const READ_BYTES: usize = 4 << 10;
+/// The caller reserves memory for a message whenever a read is pending. A fast sender would never give it that chance, so each read
+/// after this many bytes is.
+const UNRESERVED_BYTES_MAX: usize = 32 << 10;
 
 /// Stands between a connection and the library. Writes pass unchanged.
 pub(super) struct Fragmented<S> {
@@ -30,12 +33,22 @@ pub(super) struct Fragmented<S> {
     payload_left: u64,
     /// The header and the length of what remains of the frame after this fragment.
     rest: Option<(FrameHeader, u64)>,
+    /// The bytes that were read since the last forced pause.
+    unreserved_bytes: usize,
 }
 
 impl<S> Fragmented<S> {
     pub(super) fn new(stream: S, frame_bytes_max: usize) -> Self {
         let frame_bytes_max = frame_bytes_max as u64;
-        Self { stream, frame_bytes_max, input: BytesMut::new(), header: Vec::new(), payload_left: 0, rest: None }
+        Self {
+            stream,
+            frame_bytes_max,
+            input: BytesMut::new(),
+            header: Vec::new(),
+            payload_left: 0,
+            rest: None,
+            unreserved_bytes: 0,
+        }
     }
 
     pub(super) const fn inner(&mut self) -> &mut S {
@@ -88,12 +101,19 @@ impl<S: AsyncRead + Unpin> AsyncRead for Fragmented<S> {
                 continue;
             }
 
+            if this.unreserved_bytes >= UNRESERVED_BYTES_MAX {
+                this.unreserved_bytes = 0;
+                cx.waker().wake_by_ref();
+                return Poll::Pending;
+            }
+
             let mut piece = [0; READ_BYTES];
             let mut piece = ReadBuf::new(&mut piece);
             ready!(Pin::new(&mut this.stream).poll_read(cx, &mut piece))?;
             if piece.filled().is_empty() {
                 return Poll::Ready(Ok(()));
             }
+            this.unreserved_bytes += piece.filled().len();
             this.input.extend_from_slice(piece.filled());
         }
     }
@@ -124,6 +144,17 @@ mod tests {
             protocol::{Role, WebSocketConfig},
         },
     };
+
+    #[tokio::test]
+    async fn a_fast_sender_is_interrupted_before_much_of_its_message_is_read() {
+        let (near, far) = tokio::io::duplex(1 << 20);
+        let mut client = WebSocketStream::from_raw_socket(far, Role::Client, None).await;
+        client.send(Message::binary(vec![7; 3 * UNRESERVED_BYTES_MAX])).await.unwrap();
+
+        let mut server = WebSocketStream::from_raw_socket(Fragmented::new(near, 1 << 20), Role::Server, None).await;
+        assert!(futures_util::FutureExt::now_or_never(server.next()).is_none());
+        assert_eq!(server.next().await.unwrap().unwrap().len(), 3 * UNRESERVED_BYTES_MAX);
+    }
 
     #[tokio::test]
     async fn the_library_gets_the_same_messages_in_short_frames() {

@@ -129,7 +129,7 @@ impl WatchStream {
                 wait_for_writes(&self.replica, written, Instant::now() + CHECK_EVERY).await;
                 let watchers = self.replica.partition.watchers();
                 let register = |span, id| watchers.watch_in(span, Arc::clone(&self.watchers), id);
-                let count = |keys: &_| self.etcd.watch_memory.count(keys, self.etcd.node.memory_use().limit);
+                let count = |keys: &_| self.etcd.watch_memory.count(keys, &self.etcd.node.memory_use());
                 self.watches.create(&create, revision(&self.replica)?, count, register);
             }
             Some(RequestUnion::CancelRequest(cancel)) => self.watches.cancel(cancel.watch_id, revision(&self.replica)?),
