@@ -199,7 +199,7 @@ async fn only_a_node_in_a_small_container_returns_freed_memory_sooner() {
     write("cgroup", "0::/");
     write("mountinfo", &format!("2 1 0:2 / {} ro - cgroup2 cgroup2 rw", group.path().display()));
 
-    for (limit_mib, chosen, expected) in [(256, None, Some("=50")), (256, Some("7"), Some("=7")), (1_024, None, None)] {
+    for (limit_mib, chosen, expected) in [(256, None, Some("=0")), (256, Some("7"), Some("=7")), (1_024, None, None)] {
         write("memory.max", &(limit_mib * MIB).to_string());
         let mut container = std::process::Command::new("unshare");
         container.args(["--map-root-user", "--mount", "sh", "-ec", IN_GROUP]).arg(group.path());

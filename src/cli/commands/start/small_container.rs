@@ -12,7 +12,8 @@ use std::{
 };
 
 const DELAY_VARIABLE: &str = "MIMALLOC_PURGE_DELAY";
-const DELAY_MS: &str = "50";
+/// Even 50 ms keep 30 MiB beside a crowd. No delay costs no measurable CPU time, because steady loads reuse their pages.
+const DELAY_MS: &str = "0";
 
 /// To be called before the process has read any input. It returns if nothing has to change, or if the program cannot be executed.
 pub(crate) fn tune_allocator() {
