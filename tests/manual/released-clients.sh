@@ -26,6 +26,10 @@ if [ ! -d "$checkout" ]; then
   sed -i 's/--example conformance/& --no-default-features --features json/' "$checkout.partial/clients/conformance/programs/rust/install.sh"
   mv "$checkout.partial" "$checkout"
 fi
+# The cases of 0.7 fill the memory of a node with senders of five bytes, which no longer hold any. Today's senders do.
+peaks=clients/conformance/tests/test_peaks.py
+[ "$1" != 0.7 ] || cp "$ROOT/$peaks" "$checkout/$peaks"
+
 unset CARGO_TARGET_DIR
 export MERIDIAN_PROGRAM INSTALLED_CLIENTS=$folder/clients
 exec "$checkout/clients/test.sh" "${@:2}"
