@@ -26,8 +26,8 @@ use tokio::time::{Instant, sleep};
 
 /// Rows of the cluster. Few, because valgrind is slow.
 const ROWS: u64 = 4_096;
-/// Steps of one client, and of many.
-const STEPS: (u64, u64) = (200, 8);
+/// Steps of one client, and of many. With fewer, the periodic work of the nodes would outweigh the requests.
+const STEPS: (u64, u64) = (3_000, 120);
 /// How often a step is tried before counting begins. Valgrind translates all new code, which can take longer than a deadline.
 const WARM_UP_TRIES: usize = 10;
 /// How long idle nodes are counted.
