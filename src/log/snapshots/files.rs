@@ -513,7 +513,8 @@ mod tests {
         let (_dir, stores) = stores();
         for store in &stores {
             // Large enough to be freed in steps.
-            let (one, two) = (content(3_000_000, 1), content(4_000_000, 2));
+            let one = content(3_000_000, 1);
+            let two = content(4_000_000, 2);
             let first = put(store.as_ref(), &one, CHUNK_BYTES, "one");
             put(store.as_ref(), &two, CHUNK_BYTES, "two");
             assert_eq!(read_all(&first, 99_999).unwrap(), one);
