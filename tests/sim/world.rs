@@ -55,6 +55,8 @@ use tokio::{
 
 /// Everything that must happen has to happen within this virtual time.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
+/// Each map of the first nodes is noted.
+const FOLLOWED_NODES: u64 = 5;
 /// Deadline of a request to join.
 const JOIN_DEADLINE: Duration = Duration::from_secs(5);
 const CLUSTER: &str = "sim";
@@ -289,6 +291,15 @@ async fn end_with_the_disk(world: World, n: u64, life: u64) {
     }
 }
 
+/// Notes the spans in each map of a node. A partition may be split off, answer calls, and be merged again within milliseconds.
+async fn note_all_maps(world: World, node: Arc<Node>) {
+    loop {
+        let map = node.routing().map();
+        world.note_owned(&map);
+        node.routing().newer_than(map.version()).await;
+    }
+}
+
 /// Waits in virtual time until `ready` succeeds.
 pub(crate) async fn eventually(what: &str, mut ready: impl FnMut() -> Result<(), String>) {
     let deadline = Instant::now() + PATIENCE;
@@ -479,6 +490,10 @@ impl World {
             });
             let responder = Responder::start(Arc::clone(&node), Arc::new(Limits::default()), Duration::from_secs(5));
             self.0.network.attach(id, Arc::new(Learning(endpoint, book)));
+            // The maps of a large cluster take long to read, and the invariants sample them.
+            if n <= FOLLOWED_NODES {
+                spawn(note_all_maps(self.clone(), Arc::clone(&node)));
+            }
             Life { scope: Arc::clone(&scope), node, responder, syncing }
         });
         if settings.servers {
