@@ -5,7 +5,7 @@
 //!
 //! 1. finish a joint configuration that an earlier change has left;
 //! 2. add the missing replicas as learners;
-//! 3. wait until they have caught up;
+//! 3. wait until they have caught up, by entries and [by time](super::promotion);
 //! 4. change the voters in one joint step;
 //! 5. remove the replicas that are left over.
 //!
@@ -22,6 +22,7 @@
 //!   target is taken. That change is only brought to an end: the joint configuration is left, and learners are removed.
 //!   Then the goal decides whether a new change may begin.
 
+use super::promotion::Promotion;
 use crate::{
     replica::running::RunningReplica,
     types::{LeaderId, LogId, Membership, Types, answered_within, runtime::detached},
@@ -150,6 +151,8 @@ pub(super) struct View {
     at: Option<LogId>,
     committed: bool,
     leader: LeaderId,
+    /// Index of the leader's last entry.
+    last: u64,
     /// The number of entries that each replica lacks. Replicas that have not answered lately are missing.
     pub(super) lag: BTreeMap<u64, u64>,
 }
@@ -244,6 +247,7 @@ impl RunningReplica {
                 at: *metrics.membership_config.log_id(),
                 committed: metrics.membership_config.log_id() == metrics.committed_membership_config.log_id(),
                 leader: metrics.vote.leader_id,
+                last,
                 // A replica that has not answered during the last lease counts as lacking everything.
                 lag: replication
                     .iter()
@@ -270,10 +274,16 @@ impl RunningReplica {
         let nodes = goal.nodes()?;
         let mut awaiting_since = None;
         let mut is_prepared = false;
+        let mut promotion = None;
         loop {
             self.wake_and_confirm(deadline).await;
             let view = self.view()?;
             let mut next = next_step(&view, self.me.id.0, &nodes);
+            if let Step::SetVoters(voters) = &next
+                && !self.may_promote(&view, voters, &mut promotion)
+            {
+                next = Step::CatchUp(voters.clone());
+            }
             if next == Step::AwaitSuccessor
                 && awaiting_since.get_or_insert_with(Instant::now).elapsed() >= SUCCESSOR_PATIENCE
             {
@@ -332,6 +342,17 @@ impl RunningReplica {
         }
     }
 
+    /// Whether the learners among `voters` are near enough in time. Begins their rounds at the first call.
+    fn may_promote(&self, view: &View, voters: &BTreeSet<u64>, promotion: &mut Option<Promotion>) -> bool {
+        let present: BTreeSet<u64> = view.membership.voter_ids().collect();
+        let Some(lag) = voters.difference(&present).filter_map(|id| view.lag.get(id)).max() else { return true };
+
+        let committed = self.log.committed().map_or(0, |at| at.index);
+        let now = Instant::now();
+        let promotion = promotion.get_or_insert_with(|| Promotion::begin(committed, now));
+        promotion.is_due(view.last - lag, committed, self.server.network.longest_round_trip(), now)
+    }
+
     /// Returns `Ok` if the members should be looked at again after a change, and the error to report otherwise.
     async fn retry_after(&self, changed: Changed, deadline: Instant) -> Result<(), MembersError> {
         match changed {
@@ -366,7 +387,7 @@ mod tests {
         let nodes: BTreeMap<u64, NodeId> = ids.map(|id| (id, NodeId(id))).collect();
         let membership = Membership::new(configs, nodes).unwrap();
         let leader = log_id(1, 1, 0).leader_id;
-        View { membership, at: None, committed: true, leader, lag: lag.iter().copied().collect() }
+        View { membership, at: None, committed: true, leader, last: 0, lag: lag.iter().copied().collect() }
     }
 
     fn step(view: &View, target: &[u64]) -> Step {

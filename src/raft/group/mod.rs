@@ -8,6 +8,7 @@ mod disk;
 mod fresh;
 pub(crate) mod links;
 pub(crate) mod members;
+mod promotion;
 pub(crate) mod repair;
 mod transfer;
 mod write;

@@ -2,7 +2,7 @@
 
 use super::world::{GROUP, Pairs, World, eventually, pair, replica, within};
 use crate::{
-    Group, LeadershipCheck, OpenError, RaftConfig, WriteError,
+    Goal, Group, LeadershipCheck, OpenError, RaftConfig, WriteError,
     network::messages::{self, Address},
     types::{Vote, log_id},
 };
@@ -143,6 +143,34 @@ async fn transfer_over_link(bytes_per_s: u64) {
     assert!(refusals > 0);
     sleep(SECOND / 5).await;
     world.groups[&successor].write(pair("x", "new"), within(100)).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_replica_behind_a_full_link_votes_only_when_it_can_stand_in_for_another() {
+    let (mut world, [leader, stays, _]) = three(RaftConfig::default()).await;
+    world.start(4);
+    world.open(replica(4)).await;
+    world.network.shape(NodeId(leader), NodeId(4), Shape { bytes_per_s: 200_000, ..Shape::default() });
+
+    // Few entries, but the new replica needs eight seconds for them. It answers all the time.
+    let group = world.groups[&leader].clone();
+    let target = [leader, stays, 4].map(replica);
+    let moving = world.on(leader, async move { group.set_members(Goal::new(&target), within(30_000)).await });
+    world.network.block(NodeId(4), NodeId(leader));
+    let moving = meridian_env::spawn(moving);
+    sleep(SECOND / 5).await;
+    world.network.heal(NodeId(4), NodeId(leader));
+    world.network.block(NodeId(leader), NodeId(4));
+    for _ in 0..80 {
+        world.write("x", "v".repeat(20_000)).await;
+    }
+    world.network.heal(NodeId(leader), NodeId(4));
+
+    sleep(6 * SECOND).await;
+    world.network.block(NodeId(leader), NodeId(stays));
+    world.groups[&leader].write(pair("x", 1), within(500)).await.unwrap();
+    world.network.heal(NodeId(leader), NodeId(stays));
+    moving.await.unwrap().unwrap();
 }
 
 #[tokio::test(start_paused = true)]
