@@ -46,7 +46,8 @@ impl Extent {
         refused("the replica was destroyed; its id is never used again")
     }
 
-    fn append(&mut self, first: u64, count: u64) -> io::Result<()> {
+    /// [Admits](Self::admit) an append of `count` entries.
+    pub(super) fn append(&mut self, first: u64, count: u64) -> io::Result<()> {
         if count == 0 {
             return Ok(());
         }

@@ -78,6 +78,17 @@ impl Catalog {
         self.replicas.entry(key).or_default().admit(record, self.written.segment)
     }
 
+    /// Takes an append that is about to be added to the frame, and adds its entries to the index.
+    ///
+    /// # Errors
+    /// As [`Self::admit`].
+    pub(super) fn append(&mut self, key: ReplicaKey, run: &Run) -> io::Result<()> {
+        if self.tombstones.contains(key) {
+            return Err(Extent::destroyed());
+        }
+        self.replicas.entry(key).or_default().append(run)
+    }
+
     /// Notes damage in a segment, and the replica and the index that could not be read because of it.
     pub(super) fn note_damage(&mut self, segment: u64, error: &io::Error, unreadable: Option<(ReplicaKey, u64)>) {
         let (newest, damage) = self.damage.get_or_insert_default();

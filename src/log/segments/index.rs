@@ -227,11 +227,7 @@ impl ReplicaIndex {
     /// # Errors
     /// See [`Extent::admit`].
     pub(super) fn admit(&mut self, record: &Record, segment: u64) -> io::Result<()> {
-        let indexes = self.indexes();
-        hard_invariant!(
-            indexes == self.extent.live || (indexes.is_empty() && self.extent.live.is_empty()),
-            "exactly the live entries belong to runs"
-        );
+        self.check_runs();
         let removed = self.extent.admit(record)?;
         self.remove(removed);
         let small = |value: &Bytes| SmallValue { segment, value: value.clone() };
@@ -241,6 +237,22 @@ impl ReplicaIndex {
             Record::Append { .. } | Record::Truncate { .. } | Record::Committed(_) | Record::Tombstone => {}
         }
         Ok(())
+    }
+
+    /// [Admits](Self::admit) an append, and [adds](Self::put) its entries.
+    pub(super) fn append(&mut self, run: &Run) -> io::Result<()> {
+        self.check_runs();
+        self.extent.append(run.indexes.start, run.count())?;
+        self.put(run);
+        Ok(())
+    }
+
+    fn check_runs(&self) {
+        let indexes = self.indexes();
+        hard_invariant!(
+            indexes == self.extent.live || (indexes.is_empty() && self.extent.live.is_empty()),
+            "exactly the live entries belong to runs"
+        );
     }
 
     /// Adds the run of the newest record. It replaces the entries that have its indexes.

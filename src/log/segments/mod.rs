@@ -3,10 +3,10 @@
 //!
 //! # How a record is written
 //!
-//! 1. [`SegmentLog::submit`](LogEngine::submit) puts the record into the queue.
+//! 1. [`SegmentLog::submit`](LogEngine::submit) puts the record into the queue. The caller encodes a short append.
 //! 2. The writer takes all records that wait, writes them as one *frame*, and syncs once. So all groups share the cost
 //!    of a sync.
-//! 3. The writer runs the callbacks of these records.
+//! 3. One task of the runtime runs the callbacks of these records.
 //!
 //! A commit hint causes no write of its own. The newest one of each replica is written with the next frame, or when the
 //! log is closed.
@@ -197,7 +197,7 @@ impl SegmentLog {
         {
             self.catalog.lock().expect_removal(*key);
         }
-        // A callback that submits a record runs on the writer's thread. There it must not wait for the writer.
+        // A callback that submits a record may run on the writer's thread. There it must not wait for the writer.
         self.queue.push(job, thread::current().id() != self.writer);
     }
 
@@ -233,7 +233,7 @@ impl EntrySource for SegmentLog {
 
 impl LogEngine for SegmentLog {
     fn submit(&self, group: PartitionId, replica: ReplicaId, record: Record, done: Option<OnDurable>) {
-        self.push(Job::Record { key: (group, replica), record, done });
+        self.push(Job::of_record((group, replica), record, done));
     }
 
     fn recover(&self) -> io::Result<BTreeMap<ReplicaKey, Recovered>> {

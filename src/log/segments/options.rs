@@ -4,6 +4,7 @@ use crate::{inventory::Inventory, reserve::Reserve};
 use meridian_faults::Control;
 use meridian_telemetry as telemetry;
 use std::{io, sync::Arc, time::Duration};
+use tokio::runtime::Handle;
 
 /// A segment ends with the frame that reaches this number of bytes.
 pub const SEGMENT_BYTES: u64 = 32 << 20;
@@ -35,6 +36,8 @@ pub struct SegmentOptions {
     pub reserve: Option<Arc<Reserve>>,
     /// Gets the list of segments. Once it has found a loss, the log answers nothing, as if its disk hung.
     pub inventory: Option<Arc<Inventory>>,
+    /// Runs the callbacks of records. No thread of it may block until such a callback has run.
+    pub runtime: Option<Handle>,
 }
 
 impl Default for SegmentOptions {
@@ -47,6 +50,7 @@ impl Default for SegmentOptions {
             control: None,
             reserve: None,
             inventory: None,
+            runtime: None,
         }
     }
 }

@@ -3,6 +3,8 @@
 use super::{
     super::{DiskWait, OnDurable, OnRead, Record, ReplicaKey, waits::Waits},
     catalog::AllRecovered,
+    frame::{self, APPEND_HEAD_BYTES, ENTRY_HEAD_BYTES},
+    index::{Location, Run},
 };
 use bytes::Bytes;
 use parking_lot::{Condvar, Mutex};
@@ -18,6 +20,9 @@ pub const SYNC_BYTES_MAX: usize = 16 << 20;
 /// Bytes that a job counts besides its payload.
 const JOB_BYTES: usize = 64;
 
+/// The caller encodes an append of up to this many bytes. Copying a longer one twice would cost more than it saves the writer.
+const ENCODED_BYTES_MAX: usize = if cfg!(test) { 100 } else { 8 << 10 };
+
 /// How often the writer is checked within the longest time for a batch.
 const STALL_CHECKS: u32 = 30;
 
@@ -25,6 +30,8 @@ const STALL_CHECKS: u32 = 30;
 pub(super) enum Job {
     /// Writes a record of a replica.
     Record { key: ReplicaKey, record: Record, done: Option<OnDurable> },
+    /// Writes an append that the caller has encoded. The run has no location yet.
+    Append { key: ReplicaKey, encoded: Vec<u8>, run: Run, done: Option<OnDurable> },
     /// Writes a value of the node.
     Meta { name: String, value: Bytes, done: OnDurable },
     /// Reads entries of a replica after the jobs before this one, which may add or remove them.
@@ -42,6 +49,22 @@ pub(super) enum Job {
 }
 
 impl Job {
+    /// The job for a record. One thread writes for all partitions, so the caller does as much of the work as it can.
+    pub(super) fn of_record(key: ReplicaKey, record: Record, done: Option<OnDurable>) -> Self {
+        let Record::Append { first, entries } = &record else { return Self::Record { key, record, done } };
+        let entry_bytes: usize = entries.iter().map(|entry| ENTRY_HEAD_BYTES as usize + entry.count()).sum();
+        let bytes = APPEND_HEAD_BYTES as usize + entry_bytes;
+
+        // The writer refuses an append whose indexes overflow.
+        let end = first.checked_add(entries.len() as u64);
+        let Some(end) = end.filter(|_| bytes <= ENCODED_BYTES_MAX) else { return Self::Record { key, record, done } };
+
+        let mut encoded = Vec::with_capacity(bytes);
+        frame::put_record(&mut encoded, key, &record);
+        let run = Run::of(*first..end, Location::default(), &encoded);
+        Self::Append { key, encoded, run, done }
+    }
+
     /// Whether it is a commit hint, which can wait until something else has to be written.
     const fn is_hint(&self) -> bool {
         matches!(self, Self::Record { record: Record::Committed(_), done: None, .. })
@@ -55,6 +78,7 @@ impl Job {
                 Record::Vote(bytes) | Record::Committed(bytes) | Record::Purge { marker: bytes, .. } => bytes.len(),
                 Record::Truncate { .. } | Record::Tombstone => 0,
             },
+            Self::Append { encoded, .. } => encoded.len(),
             Self::Meta { value, .. } => value.len(),
             Self::Read { .. }
             | Self::ReadFailed { .. }

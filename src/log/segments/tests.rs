@@ -36,6 +36,7 @@ const TINY: SegmentOptions = SegmentOptions {
     control: None,
     reserve: None,
     inventory: None,
+    runtime: None,
 };
 
 fn open(dir: &Path) -> SegmentLog {
@@ -44,7 +45,7 @@ fn open(dir: &Path) -> SegmentLog {
 
 /// Submits a record and waits for its result.
 fn put(log: &SegmentLog, key: ReplicaKey, record: Record) -> io::Result<()> {
-    log.push_and_wait(|sender| Job::Record { key, record, done: Some(send_to(sender)) })
+    log.push_and_wait(|sender| Job::of_record(key, record, Some(send_to(sender))))
 }
 
 /// Scans the log in `dir`, which may be open.

@@ -100,7 +100,8 @@ pub(super) fn open_storage(
     let snapshots = Arc::new(store.controlled(control.clone()));
     let reserve = Some(Arc::clone(&log.reserve));
     let inventory = Some(Arc::clone(data.inventory()));
-    let mut options = SegmentOptions { control, reserve, inventory, ..SegmentOptions::default() };
+    let runtime = tokio::runtime::Handle::try_current().ok();
+    let mut options = SegmentOptions { control, reserve, inventory, runtime, ..SegmentOptions::default() };
     if options.control.is_some() {
         options.tick_every = DRILL_TICK_EVERY;
     }

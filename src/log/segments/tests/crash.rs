@@ -123,7 +123,7 @@ fn traced_with_rests(dir: &Path, script: Vec<(ReplicaKey, Record)>, rest_every: 
         states.push(without_hints(contents(&model)));
         let trace = trace.clone();
         let done = move |_refused_like_the_model| trace.note(|| Op::Acknowledged(n + 1));
-        writer.write(vec![Job::Record { key, record, done: Some(Box::new(done)) }]);
+        writer.write(vec![Job::of_record(key, record, Some(Box::new(done)))]);
         if (n + 1) % rest_every == 0 {
             writer.come_to_rest();
         }

@@ -3,10 +3,12 @@
 //! | file | what the writer does there |
 //! |---|---|
 //! | this one | takes jobs from the queue and writes them as one frame |
+//! | `reports` | hands the callbacks of a frame to the runtime |
 //! | `rest` | decides when the log is quiet enough to give back all room that it can |
 //! | `compaction` | removes old segments, and copies what is still needed of them |
 
 mod compaction;
+mod reports;
 mod rest;
 #[cfg(test)]
 mod tests;
@@ -14,7 +16,7 @@ mod tests;
 pub use compaction::SEGMENTS_KEPT;
 
 use super::{
-    super::{OnDurable, OnRead, Record, ReplicaKey, report},
+    super::{OnDurable, OnRead, Record, ReplicaKey},
     catalog::{AllRecovered, Catalog},
     files::Files,
     frame,
@@ -32,6 +34,7 @@ use meridian_base::{
 use meridian_env::storage::error_at;
 use meridian_faults::Control;
 use parking_lot::Mutex;
+use reports::{Report, Reports};
 use rest::Activity;
 use std::{collections::BTreeMap, io, ops::Range, sync::Arc, sync::mpsc::SyncSender, time::Duration};
 use tokio::time::Instant;
@@ -48,6 +51,7 @@ pub(super) type Meta = Arc<Mutex<BTreeMap<String, SmallValue>>>;
 pub(super) struct Writer {
     files: Files,
     queue: Arc<Queue>,
+    reports: Arc<Reports>,
     /// Size at which a segment ends.
     segment_bytes: u64,
     /// Number of the next frame.
@@ -74,6 +78,8 @@ pub(super) struct Writer {
 enum FollowUp {
     /// Report the result of a record.
     Record(ReplicaKey, io::Result<()>, Option<OnDurable>),
+    /// Report that a value of the node is durable. Its caller blocks, perhaps on the only thread of the runtime.
+    Meta(OnDurable),
     /// Read entries.
     Read { key: ReplicaKey, indexes: Range<u64>, bytes_max: usize, done: OnRead },
     /// End the use of the log, and fail the read.
@@ -89,6 +95,7 @@ impl Writer {
         let writer = Self {
             files,
             queue,
+            reports: Reports::new(options.runtime),
             segment_bytes: options.segment_bytes,
             number: found.next,
             frame,
@@ -179,8 +186,9 @@ impl Writer {
         for job in jobs {
             let (follow_up, wants_sync) = self.stage(job);
             sync |= wants_sync;
-            follow_ups.push(follow_up);
+            follow_ups.extend(follow_up);
         }
+
         self.activity.note_written((self.frame.len() - frame::HEAD_BYTES) as u64);
         self.files.spares_max = self.activity.spares_max();
         let written = if sync { self.commit() } else { self.check_failed() };
@@ -189,25 +197,8 @@ impl Writer {
             "no record is acknowledged before its sync"
         );
         hard_invariant!(written.is_err() || !self.failed, "nothing is acknowledged after a failed write");
-        for follow_up in follow_ups {
-            match follow_up {
-                FollowUp::Record(key, staged, done) => {
-                    let result = match &written {
-                        Ok(()) => staged,
-                        Err(error) => Err(io::Error::new(error.kind(), error.to_string())),
-                    };
-                    report(key, result, done);
-                }
-                FollowUp::Read { key, indexes, bytes_max, done } => {
-                    done(self.read_one_record(key, indexes, bytes_max));
-                }
-                FollowUp::ReadFailed(error, done) => done(Err(self.fatal(&error))),
-                FollowUp::Recover(to) => {
-                    // Fails only if the waiting thread has panicked.
-                    let _ = to.send(Ok(self.recovered()));
-                }
-            }
-        }
+
+        self.follow_up(follow_ups, &written);
         if sync && written.is_ok() {
             // After the callbacks, so that nobody waits for it.
             let result = self.clean_up();
@@ -215,6 +206,40 @@ impl Writer {
         } else if is_probed && !self.failed {
             self.probe();
         }
+    }
+
+    /// Answers the jobs of a frame. `written` is the result of its write.
+    fn follow_up(&mut self, follow_ups: Vec<FollowUp>, written: &io::Result<()>) {
+        let written = || written.as_ref().copied().map_err(|error| io::Error::new(error.kind(), error.to_string()));
+        let mut reports = Vec::with_capacity(follow_ups.len());
+
+        for follow_up in follow_ups {
+            match follow_up {
+                FollowUp::Record(key, staged, done) => {
+                    let result = written().and(staged);
+                    // Commit hints have no callback.
+                    if done.is_some() || result.is_err() {
+                        reports.push(Report { key, result, done });
+                    }
+                }
+                FollowUp::Meta(done) => done(written()),
+                FollowUp::Read { key, indexes, bytes_max, done } => {
+                    // The read uses the disk, and no callback should wait for that.
+                    self.reports.deliver(std::mem::take(&mut reports));
+                    done(self.read_one_record(key, indexes, bytes_max));
+                }
+                FollowUp::ReadFailed(error, done) => {
+                    self.reports.deliver(std::mem::take(&mut reports));
+                    done(Err(self.fatal(&error)));
+                }
+                FollowUp::Recover(to) => {
+                    self.reports.deliver(std::mem::take(&mut reports));
+                    // Fails only if the waiting thread has panicked.
+                    let _ = to.send(Ok(self.recovered()));
+                }
+            }
+        }
+        self.reports.deliver(reports);
     }
 
     /// Reads for a caller whose entries were not in a file yet. Writes wait meanwhile, so the caller reads the rest itself.
@@ -238,31 +263,47 @@ impl Writer {
     }
 
     /// Adds a job to the frame. Returns what to do afterwards, and whether the frame must be synced for it.
-    fn stage(&mut self, job: Job) -> (FollowUp, bool) {
+    fn stage(&mut self, job: Job) -> (Option<FollowUp>, bool) {
         match job {
             Job::Record { key, record, done } => {
                 let staged = self.stage_record(key, &record);
                 let sync = staged.is_ok() && !matches!(record, Record::Committed(_));
-                (FollowUp::Record(key, staged, done), sync)
+                (Some(FollowUp::Record(key, staged, done)), sync)
+            }
+            Job::Append { key, encoded, mut run, done } => {
+                run.record.at = self.staged_end();
+                let staged = self.catalog.lock().append(key, &run);
+                let sync = staged.is_ok();
+                if sync {
+                    self.frame.extend_from_slice(&encoded);
+                }
+                (Some(FollowUp::Record(key, staged, done)), sync)
             }
             Job::Meta { name, value, done } => {
                 frame::put_meta(&mut self.frame, &name, &value);
                 self.meta.lock().insert(name, SmallValue { segment: self.files.last(), value });
-                (FollowUp::Record(ReplicaKey::default(), Ok(()), Some(done)), true)
+                (Some(FollowUp::Meta(done)), true)
             }
-            Job::Read { key, indexes, bytes_max, done } => (FollowUp::Read { key, indexes, bytes_max, done }, false),
-            Job::ReadFailed { error, done } => (FollowUp::ReadFailed(error, done), false),
-            Job::Recover(to) => (FollowUp::Recover(to), false),
-            Job::Probe => (FollowUp::Record(ReplicaKey::default(), Ok(()), None), false),
-            Job::Repair => (FollowUp::Record(ReplicaKey::default(), Ok(()), None), self.begin_repair()),
+            Job::Read { key, indexes, bytes_max, done } => {
+                (Some(FollowUp::Read { key, indexes, bytes_max, done }), false)
+            }
+            Job::ReadFailed { error, done } => (Some(FollowUp::ReadFailed(error, done)), false),
+            Job::Recover(to) => (Some(FollowUp::Recover(to)), false),
+            Job::Probe => (None, false),
+            Job::Repair => (None, self.begin_repair()),
             Job::Scarce(is_scarce) => {
                 self.files.is_scarce = is_scarce;
                 if is_scarce {
                     self.shrink();
                 }
-                (FollowUp::Record(ReplicaKey::default(), Ok(()), None), false)
+                (None, false)
             }
         }
+    }
+
+    /// Where the next item of the frame will be in the log.
+    fn staged_end(&self) -> Location {
+        Location { segment: self.files.last(), offset: self.files.len() + self.frame.len() as u64 }
     }
 
     /// Adds a record to the frame, unless it is refused or a commit hint.
@@ -291,8 +332,8 @@ impl Writer {
     fn put_append<'a>(&mut self, key: ReplicaKey, first: u64, entries: impl ExactSizeIterator<Item = [&'a [u8]; 2]>) {
         let indexes = first..first + entries.len() as u64;
         let start = self.frame.len();
+        let at = self.staged_end();
         frame::put_append(&mut self.frame, key, first, entries);
-        let at = Location { segment: self.files.last(), offset: self.files.len() + start as u64 };
         let run = Run::of(indexes, at, &self.frame[start..]);
         self.catalog.lock().replicas.get_mut(&key).expect("the replica has an index").put(&run);
     }
