@@ -46,27 +46,41 @@ fn bounds_of(op: &Op) -> Option<[Bytes; 2]> {
     Some([keys.clone().min()?, keys.max()?].map(|key| Bytes::copy_from_slice(key)))
 }
 
+/// Whether to record the key of the request that has this number since the last report.
+const fn is_sampled(number: u64) -> bool {
+    number < SAMPLED_FIRST || number.is_multiple_of(SAMPLE_EVERY)
+}
+
 impl TrafficCounters {
     /// Counts a request that read this many bytes. `key` is its first key.
     pub fn read(&self, key: &Bytes, bytes: u64) {
-        self.reads.fetch_add(1, Ordering::Relaxed);
-        self.count(key, None, bytes);
+        self.read_bundle(std::iter::once(key), 1, bytes);
+    }
+
+    /// Counts a bundle of `count` gets that read this many bytes together. All cores share the counters, so this writes each once.
+    pub fn read_bundle<'a>(&self, keys: impl Iterator<Item = &'a Bytes>, count: u64, bytes: u64) {
+        self.reads.fetch_add(count, Ordering::Relaxed);
+        self.bytes.fetch_add(bytes, Ordering::Relaxed);
+        let first = self.requests.fetch_add(count, Ordering::Relaxed);
+
+        for (number, key) in (first..first + count).zip(keys) {
+            if is_sampled(number) {
+                self.sample(key, None);
+            }
+        }
     }
 
     /// Counts a request that writes this many bytes.
     pub(crate) fn write(&self, op: &Op, bytes: u64) {
         self.writes.fetch_add(1, Ordering::Relaxed);
-        self.count(op.first_key(), Some(op), bytes);
+        self.bytes.fetch_add(bytes, Ordering::Relaxed);
+        if is_sampled(self.requests.fetch_add(1, Ordering::Relaxed)) {
+            self.sample(op.first_key(), bounds_of(op));
+        }
     }
 
-    fn count(&self, key: &Bytes, write: Option<&Op>, bytes: u64) {
-        self.bytes.fetch_add(bytes, Ordering::Relaxed);
-        let number = self.requests.fetch_add(1, Ordering::Relaxed);
-        if number >= SAMPLED_FIRST && !number.is_multiple_of(SAMPLE_EVERY) {
-            return;
-        }
-
-        let sample = SampledRequest { first: Bytes::copy_from_slice(key), bounds: write.and_then(bounds_of) };
+    fn sample(&self, key: &Bytes, bounds: Option<[Bytes; 2]>) {
+        let sample = SampledRequest { first: Bytes::copy_from_slice(key), bounds };
         let mut samples = self.samples.lock();
         if samples.len() >= SAMPLES_MAX {
             samples.pop_front();
@@ -148,5 +162,18 @@ mod tests {
         let few = ["a", "b", "c"].map(Bytes::from);
         few.iter().for_each(|key| counters.read(key, 0));
         assert!(sampled_keys().ends_with(&few), "of few requests, all are sampled");
+    }
+
+    #[test]
+    fn a_bundle_counts_like_its_gets() {
+        let keys = Vec::from_iter((0..200_u8).map(|number| Bytes::from(vec![number])));
+        let alone = TrafficCounters::default();
+        keys.iter().for_each(|key| alone.read(key, 3));
+        let bundled = TrafficCounters::default();
+        keys.chunks(40).for_each(|bundle| bundled.read_bundle(bundle.iter(), 40, 120));
+
+        let sampled = |counters: &TrafficCounters| Vec::from_iter(counters.samples().into_iter().map(|one| one.first));
+        assert_eq!(sampled(&bundled), sampled(&alone));
+        assert_eq!(bundled.take(), alone.take());
     }
 }

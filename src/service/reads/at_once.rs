@@ -102,6 +102,8 @@ impl Call<'_> {
         let mut locks = self.read_locks(point, false);
         let row_bytes_max = self.answers.row_bytes_max();
         let start = out.len();
+
+        let mut read_bytes = 0;
         let put = |(at, request): (usize, &op::Request)| {
             prefetch(store, requests, at);
             make_room(out, start, at, requests.len())?;
@@ -113,12 +115,15 @@ impl Call<'_> {
             if key.len() as u64 + value_bytes > row_bytes_max {
                 return None;
             }
-            self.partition.counters().read(key, value_bytes);
+            read_bytes += value_bytes;
             let row = row.map(|row| RowBody::new(key, row.value, row.version, row.expiry.at_ms, row.expiry.lease));
             batch::put_got(out, request.id, row.is_some(), row.as_ref(), &info);
             Some(())
         };
-        requests.iter().enumerate().map_while(put).count()
+        let answered = requests.iter().enumerate().map_while(put).count();
+
+        self.partition.counters().read_bundle(requests.iter().filter_map(key_of), answered as u64, read_bytes);
+        answered
     }
 
     /// Appends the answers to the first scans or counts, and returns their number.
