@@ -26,12 +26,11 @@ use tokio::time::{Instant, sleep};
 
 /// Rows of the cluster. Few, because valgrind is slow.
 const ROWS: u64 = 4_096;
-/// Steps of one client, and of many. With fewer, the periodic work of the nodes would outweigh the requests.
-const STEPS: (u64, u64) = (3_000, 120);
 /// How often a step is tried before counting begins. Valgrind translates all new code, which can take longer than a deadline.
 const WARM_UP_TRIES: usize = 10;
-/// How long idle nodes are counted.
-const IDLE: Duration = Duration::from_secs(1);
+/// How long each load is counted, and idle nodes too. It is a multiple of the periods of the nodes' own work, so that every count has
+/// the same amount of that work.
+const WINDOW: Duration = Duration::from_secs(10);
 
 /// Runs the binary beside it under callgrind, which is about fifty times slower. Groups never sleep, so idle nodes cost
 /// the same all the time.
@@ -59,9 +58,10 @@ pub(crate) async fn measure(table: &mut Table, ways: &[Way], options: &Options, 
     for way in ways {
         let connector = Connector::open(*way, &cluster).await?;
         let mut row = vec![way.name().to_owned()];
-        for (clients, steps) in [(1, STEPS.0), (options.clients as usize, STEPS.1)] {
+        let idle = counter.idle().await?;
+        for clients in [1, options.clients as usize] {
             for value in [Some(&value), None] {
-                row.push(thousands(counter.per_operation(&mut connector.callers(clients), value, steps).await?));
+                row.push(thousands(counter.per_operation(&mut connector.callers(clients), value, idle).await?));
             }
         }
         eprintln!("instructions: {}", row.join("; "));
@@ -97,31 +97,35 @@ struct Counter<'a> {
 }
 
 impl Counter<'_> {
-    async fn per_operation(
-        &mut self,
-        callers: &mut [Caller],
-        value: Option<&Bytes>,
-        steps: u64,
-    ) -> anyhow::Result<f64> {
+    /// The instructions of all nodes in a window without requests.
+    async fn idle(&mut self) -> anyhow::Result<u64> {
+        // The nodes finish the work of the load before, and valgrind translates the code of their periodic work.
+        sleep(WINDOW).await;
+        self.take()?;
+
+        sleep(WINDOW).await;
+        self.take()
+    }
+
+    async fn per_operation(&mut self, callers: &mut [Caller], value: Option<&Bytes>, idle: u64) -> anyhow::Result<f64> {
         for _ in 0..WARM_UP_TRIES {
             if step(callers, value, 0).await.is_ok() && step(callers, value, 0).await.is_ok() {
                 break;
             }
         }
-        sleep(IDLE).await;
-        let (_, idle_from) = self.take()?;
-        sleep(IDLE).await;
-        let (idle, from) = self.take()?;
-        for number in 0..steps {
-            step(callers, value, number).await?;
+        self.take()?;
+
+        let until = Instant::now() + WINDOW;
+        let mut steps = 0;
+        while Instant::now() < until {
+            step(callers, value, steps).await?;
+            steps += 1;
         }
-        let (all, until) = self.take()?;
-        let idle = idle as f64 * (until - from).div_duration_f64(from - idle_from);
-        Ok((all as f64 - idle) / (steps * callers.len() as u64) as f64)
+        Ok((self.take()? as f64 - idle as f64) / (steps * callers.len() as u64) as f64)
     }
 
-    /// The instructions of all nodes since the last call, and the time.
-    fn take(&mut self) -> anyhow::Result<(u64, Instant)> {
+    /// The instructions of all nodes since the last call.
+    fn take(&mut self) -> anyhow::Result<u64> {
         tell(&self.cluster.servers, &["dump"])?;
         self.dumps += 1;
         let of_node = |pid: u32| {
@@ -130,7 +134,7 @@ impl Counter<'_> {
             let total = text.lines().find_map(|line| line.strip_prefix("totals: ")?.trim().parse::<u64>().ok());
             total.with_context(|| format!("{} has no total", path.display()))
         };
-        Ok((self.cluster.servers.running().map(of_node).sum::<anyhow::Result<u64>>()?, Instant::now()))
+        self.cluster.servers.running().map(of_node).sum()
     }
 }
 

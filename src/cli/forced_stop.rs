@@ -49,7 +49,7 @@ pub(crate) fn arm() -> io::Result<()> {
         }
 
         thread::sleep(STOP_MAX - START_MAX);
-        exit("it has not stopped in time");
+        exit("it did not stop in time");
     };
     thread::Builder::new().name("forced-stop".into()).spawn(watch).map(drop)
 }

@@ -230,7 +230,7 @@ impl Level {
             None if text == "linearizable" => Ok(Self::Linearizable),
             None if text == "lease" => Ok(Self::Lease),
             None if text == "eventual" => Ok(Self::Eventual),
-            None if text == "bounded" => Err("bounded needs a largest staleness, e.g. bounded=200ms".to_owned()),
+            None if text == "bounded" => Err("bounded needs a maximum staleness, e.g. bounded=200ms".to_owned()),
             Some(("bounded", bound)) => match units::duration_ms(bound)? {
                 0 => Err("the staleness must be at least 1ms; for none at all use linearizable".to_owned()),
                 staleness_ms => Ok(Self::Bounded { staleness_ms }),

@@ -69,7 +69,7 @@ macro_rules! calls {
             pub async fn $name(&self, request: v1::$request) -> Result<v1::$reply, Error> {
                 match self.$run(Op::$op(request)).await? {
                     Answer::$result(reply) => Ok(reply),
-                    _ => Err(Error::new(Reason::Internal, "the answer is not one to this request")),
+                    _ => Err(Error::new(Reason::Internal, "the answer does not match the request")),
                 }
             })*
         }
@@ -141,7 +141,7 @@ impl Remote {
     pub async fn transact(&self, request: v1::TransactRequest) -> Result<v1::TransactReply, Error> {
         match self.client.run(Op::Transact(Transact { request, ..Default::default() }), self.deadline).await? {
             Answer::Transact(reply) => Ok(*reply),
-            _ => Err(Error::new(Reason::Internal, "the answer is not one to this request")),
+            _ => Err(Error::new(Reason::Internal, "the answer does not match the request")),
         }
     }
 

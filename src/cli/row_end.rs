@@ -113,7 +113,7 @@ pub fn seems_to_be_end(field: &str) -> bool {
 #[must_use]
 pub fn advice_about(field: &str) -> String {
     format!(
-        "the field `{field}` is not read: write the end of the row as \"expires\":\"{EXAMPLE}\", or remove the field if \
+        "the field `{field}` is not read: write the row's expiry as \"expires\":\"{EXAMPLE}\", or remove the field if \
          the row is to stay"
     )
 }
@@ -133,12 +133,12 @@ impl LostEnds {
     pub fn note(self, better: &str) -> Option<String> {
         let rows = match self.0 {
             0 => return None,
-            1 => "1 of these rows ends".to_owned(),
-            rows => format!("{} of these rows end", HumanCount(rows)),
+            1 => "1 of these rows has".to_owned(),
+            rows => format!("{} of these rows have", HumanCount(rows)),
         };
         Some(format!(
-            "note: {rows} by themselves, which this form cannot hold: after `kv load` they would stay; to keep the end of \
-             each row, add {better}"
+            "note: {rows} a TTL, which this format cannot hold, so after `kv load` they would not expire; to keep \
+             the TTLs, add {better}"
         ))
     }
 }

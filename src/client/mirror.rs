@@ -161,7 +161,7 @@ impl<K: KeyType> Mirror<K> {
         if timeout(self.deadline, reached).await == Ok(true) {
             return Ok(());
         }
-        let message = format!("the mirror has not got the write with version {version} in time");
+        let message = format!("the mirror has not received the write with version {version} in time");
         Err(error::Error::new(Reason::DeadlineExceeded, message).into())
     }
 

@@ -114,7 +114,7 @@ fn check_order(kind: KeyKind, range: &v1::KeyRange) -> Result<(), Error> {
             let (low, high) = (shown(kind, &lower.key), shown(kind, &upper.key));
             Err(Error::new(
                 Reason::RangeInverted,
-                format!("the lower bound {low} lies above the upper bound {high}; for descending order ask for it"),
+                format!("the lower bound {low} lies above the upper bound {high}; for descending order, swap them and set the order"),
             )
             .in_field("range")
             .with("lower", low)
@@ -468,10 +468,13 @@ pub fn check_write(op: &v1::request::Op) -> Result<(), Error> {
 pub fn check_op(op: &Op) -> Result<(), Error> {
     match op {
         Op::CompareAndSet(cas) if cas.condition.as_ref().is_none_or(|condition| condition.must.is_none()) => {
-            Err(Error::field("condition", "compare-and-set needs a condition; to write in any case use put or delete"))
+            Err(Error::field(
+                "condition",
+                "compare-and-set needs a condition; for an unconditional write, use put or delete",
+            ))
         }
         Op::Increment(increment) if increment.delta == 0 => {
-            Err(Error::field("delta", "an increment by 0 changes nothing; to read the number use get"))
+            Err(Error::field("delta", "an increment by 0 changes nothing; to read the number, use get"))
         }
         Op::Write(batch) => check_batch_keyspace(batch),
         Op::Transact(transact) => check_written_keyspaces(&transact.request),

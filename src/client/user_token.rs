@@ -28,7 +28,7 @@ const MARK: &str = "mrd1";
 /// How a header with a token begins. The letter case of the first word does not matter.
 const BEARER: &str = "Bearer ";
 
-/// The id and the secret of a token. `None`: this is no token.
+/// The id and the secret of a token. `None`: this is not a token.
 pub fn parts_of(token: &str) -> Option<(&str, &str)> {
     let mut parts = token.split('.');
     let (mark, id, secret) = (parts.next()?, parts.next()?, parts.next()?);
@@ -125,7 +125,7 @@ impl TokenSource {
         }
         let header = parts_of(token).and_then(|_| HeaderValue::try_from(format!("{BEARER}{token}")).ok());
         let mut header = header.ok_or_else(|| {
-            Error::field("token", format!("{origin} is no token: it must have the form {MARK}.ID.SECRET.PIN"))
+            Error::field("token", format!("{origin} is not a token: it must have the form {MARK}.ID.SECRET.PIN"))
         })?;
         header.set_sensitive(true);
         let damaged =
@@ -214,7 +214,7 @@ mod tests {
         let source = TokenSource::File(file.path().to_owned());
         assert!(source.read().is_err_and(|error| error.message.contains("there is no token in")));
         fs::write(file.path(), "mrd1.a\n").unwrap();
-        assert!(source.read().is_err_and(|error| error.message.contains("is no token")));
+        assert!(source.read().is_err_and(|error| error.message.contains("is not a token")));
         for token in ["mrd1.a.b", "mrd1.c.d"] {
             fs::write(file.path(), format!("{token}\n")).unwrap();
             assert_eq!(source.read().unwrap().header, format!("Bearer {token}"));

@@ -90,7 +90,7 @@ impl Request {
             Method::Lock => Self::Write(Action::Enter(read(message)?)),
             Method::Unlock => Self::Write(Action::Leave(read(message)?)),
             _ => {
-                return Err(Fault::invalid(format_args!("{} is no request to the store", method.label())));
+                return Err(Fault::invalid(format_args!("{} is not a request to the store", method.label())));
             }
         };
         match &request {

@@ -123,7 +123,7 @@ async fn sweep(node: &Node, group: &Group<DriverMachine>) {
     }
     let after = group.read(|machine, _| machine.state().map().clone());
     for id in before.nodes().keys().filter(|id| after.has_forgotten(**id)) {
-        tracing::info!(node = %id, "the node has left the cluster an hour ago, and is no longer listed");
+        tracing::info!(node = %id, "the node left the cluster an hour ago, and is no longer listed");
     }
     for (owner, _) in before.policies().quotas().filter(|(owner, _)| after.policies().quota(*owner) == Quota::default())
     {

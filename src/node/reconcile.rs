@@ -196,7 +196,7 @@ async fn run_task(node: &Node, id: PartitionId) {
             points::pass(Point::MembersChanged, id).await;
             let report = Command::ReportMembers { partition: id, members_epoch: at, members };
             if let Err(error) = node.driver().execute(&report, Instant::now() + REPORT_DEADLINE).await {
-                tracing::info!(partition = %id, %error, "the placement driver has not got the new members of a partition yet");
+                tracing::info!(partition = %id, %error, "the new members of a partition were not reported to the placement driver yet");
             }
         }
     }

@@ -282,7 +282,7 @@ pub fn check_address(address: &str) -> Result<(), Refusal> {
     if sound {
         return Ok(());
     }
-    let why = format!("{} is no address that others can reach, such as host:7700", printable(address.as_bytes()));
+    let why = format!("{} is not an address that others can reach, such as host:7700", printable(address.as_bytes()));
     Err(field(Field::Address, why))
 }
 
@@ -361,7 +361,7 @@ fn check_split_points(kind: KeyKind, layout: Layout, keys: &[Bytes]) -> Result<(
     }
     if let Some(pair) = keys.windows(2).find(|pair| pair[0] >= pair[1]) {
         let (a, b) = (printable(&pair[0]), printable(&pair[1]));
-        return refuse(format!("keys have to ascend strictly, and {a} is followed by {b}"));
+        return refuse(format!("keys must ascend strictly, and {a} is followed by {b}"));
     }
     Ok(())
 }

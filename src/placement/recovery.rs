@@ -243,7 +243,7 @@ pub fn choose_survivor(
     {
         return impossible(format!(
             "{} of its {} {} in contact ({}), so it has a quorum or will have one soon, and a recovery would \
-             lose data without need; the cluster itself replaces the replicas of a node that stays away for `down_after_ms`, or \
+             lose data needlessly; the cluster itself replaces the replicas of a node that stays away for `down_after_ms`, or \
              at once after `meridian node decommission`",
             live.len(),
             counted(members, "member"),
@@ -282,7 +282,7 @@ pub fn silence_ms(replies: &BTreeMap<NodeId, SurveyReply>, node: NodeId) -> Opti
 /// Why this partition cannot be recovered, whatever its members report.
 pub(super) fn obstacle(partition: &Partition) -> Option<String> {
     if partition.id == DRIVER {
-        let why = "it is the placement driver's own, which alone could decide about that; bring its nodes back, or see `meridian \
+        let why = "it holds the placement driver, which cannot recover itself; bring its nodes back, or see `meridian \
                    cluster recover`";
         return Some(why.to_owned());
     }

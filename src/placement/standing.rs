@@ -202,7 +202,7 @@ fn pending(partition: &Partition, node: NodeId, asked: Standing, leads: bool) ->
             })
         }
         Standing::Leaving => {
-            Some("its replica is still to be moved, because the cluster moves only some at the same time".to_owned())
+            Some("its replica waits for its move, because the cluster limits concurrent moves".to_owned())
         }
         _ => None,
     }

@@ -76,7 +76,7 @@ impl<'a> Rules<'a> {
         if value.len() <= limit {
             return Ok(value);
         }
-        let message = format!("the value has {} bytes; the limit is {limit}: cut it into several rows", value.len());
+        let message = format!("the value has {} bytes; the limit is {limit}: store it as several rows", value.len());
         Err(Error::new(Reason::ValueTooLarge, message).with("limit", limit).in_field("value"))
     }
 

@@ -186,7 +186,10 @@ impl Executor {
         let deadline = time.end;
         let began = check.map_or(time.start, |check| check.began);
         if began >= deadline {
-            return Err(Error::new(Reason::DeadlineExceeded, "the deadline had passed when the request was looked at"));
+            return Err(Error::new(
+                Reason::DeadlineExceeded,
+                "the deadline had passed before the node began the request",
+            ));
         }
         if self.node.is_stopping() {
             let message = format!("node {} is stopping; ask another", self.node.id());

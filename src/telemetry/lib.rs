@@ -207,7 +207,7 @@ catalogue! {
 
 /// Message of the log line about each installed snapshot. Drills search the logs for it, because the counter starts
 /// again at zero with the process.
-pub const SNAPSHOT_INSTALLED: &str = "a snapshot of the leader's is in force";
+pub const SNAPSHOT_INSTALLED: &str = "installed a snapshot from the leader";
 /// The same for each damage that a node finds.
 pub const DAMAGE_FOUND: &str = "data is damaged";
 

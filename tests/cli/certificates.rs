@@ -244,7 +244,7 @@ fn files_that_are_missing_or_do_not_fit_are_reported() {
     fs::copy(at("other/ca.key"), at("certs/ca.key")).unwrap();
     refused("node certs n4", 1, &["certs/ca.key", "certs/node/ca.crt", "does not belong"]);
     fs::write(at("certs/ca.key"), "not a key").unwrap();
-    refused("renew certs", 1, &["certs/ca.key", "no private key"]);
+    refused("renew certs", 1, &["certs/ca.key", "not a private key"]);
     fs::remove_file(at("certs/ca.key")).unwrap();
     refused("new certs n1", 1, &["certs/ca.key", "nothing was changed"]);
     fs::write(at("file"), "").unwrap();

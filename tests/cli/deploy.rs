@@ -45,7 +45,7 @@ fn mistakes_are_refused_before_ssh_runs() {
         fs::write(dir.path().join(folder).join(file), text).unwrap();
     }
     for (line, expected, text) in [
-        ("up --hosts h1,h2;h3", 2, "is no host"),
+        ("up --hosts h1,h2;h3", 2, "is not a host"),
         ("up --file missing.toml", 2, "cannot read missing.toml"),
         ("up --hosts h1 --dir local", 1, "a cluster on this machine"),
         ("up --hosts h2 --dir far", 2, "`remove h1`"),

@@ -182,8 +182,7 @@ impl Wanted {
 /// Why a lock with this row cannot be taken yet. `age` is the time since the row was written.
 fn reason_to_wait(value: &[u8], expiry: Expiry, age: Duration) -> String {
     if expiry == Expiry::default() {
-        return "there is a row with this key that is no lock; it has no lease, so it stays until somebody deletes it"
-            .into();
+        return "the row with this key is not a lock; it has no lease, so it stays until it is deleted".into();
     }
     let holder = match holder_of(value) {
         [] => "another program".to_owned(),
@@ -213,7 +212,7 @@ mod tests {
     #[test]
     fn a_message_says_who_holds_the_lock_and_since_when_or_that_it_is_none() {
         let (mut lock, age) = (Expiry::default(), Duration::from_secs(180));
-        assert!(reason_to_wait(b"anna", lock, age).contains("is no lock"));
+        assert!(reason_to_wait(b"anna", lock, age).contains("is not a lock"));
         lock.lease = 7;
         assert_eq!(reason_to_wait(b"n1 pid 7 0123456789abcdef", lock, age), "n1 pid 7 has held it for 3 minutes");
         assert_eq!(reason_to_wait(b" 0123456789abcdef", lock, age), "another program has held it for 3 minutes");

@@ -206,7 +206,7 @@ impl Grants {
 /// Reads how long a token is valid, in milliseconds.
 fn lifetime(text: &str) -> Result<u64, String> {
     match units::duration_ms(text)? {
-        0 => Err("a token is valid for some time at least".to_owned()),
+        0 => Err("a token must be valid for more than zero time".to_owned()),
         ms => Ok(ms),
     }
 }

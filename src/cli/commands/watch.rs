@@ -105,7 +105,7 @@ impl Watch {
 /// What to write instead of `--from KEY`, which `kv scan` takes.
 fn no_token(key: &str) -> String {
     format!(
-        "error: --from {key}: this is no token. `meridian watch` prints a token when it ends, and --from continues \
+        "error: --from {key}: this is not a token. `meridian watch` prints a token when it ends, and --from continues \
          there; to watch from a key on, use --start {key}"
     )
 }

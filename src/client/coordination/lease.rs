@@ -186,7 +186,7 @@ impl Client {
             asked = BootInstant::now();
             let renewed = self.lease_call(v1::LeaseRequest { id, ..Default::default() }, deadline).await?;
             if renewed.ttl_ms == 0 {
-                let message = "the lease has ended before it could be renewed: choose a longer duration";
+                let message = "the lease expired before it could be renewed: choose a longer TTL";
                 return Err(error::Error::new(Reason::DeadlineExceeded, message).into());
             }
         }

@@ -92,7 +92,7 @@ impl Obstacle {
     /// Why the lock cannot be taken now.
     fn error(&self) -> error::Error {
         if !self.ends {
-            let message = "the row with this key is no lock: it has no lease, so it stays until somebody deletes it";
+            let message = "the row with this key is not a lock: it has no lease, so it stays until it is deleted";
             let error = error::Error::new(Reason::DeadlineExceeded, message);
             return error.with("next", "choose another name for the lock, or delete the row");
         }
@@ -452,6 +452,6 @@ mod tests {
         assert_eq!(error(" 0123456789abcdef", true), "the lock is still held by another program");
         assert_eq!(error("0123456789abcdef", true), "the lock is still held by \"0123456789abcdef\"");
         assert_eq!(error("worker 7 0123456789abcdeX", true), "the lock is still held by \"worker 7 0123456789abcdeX\"");
-        assert!(error("anna", false).contains("is no lock"));
+        assert!(error("anna", false).contains("is not a lock"));
     }
 }

@@ -221,7 +221,7 @@ fn check_keys(keyspace: KeyspaceInfo, items: &[v1::BatchItem]) -> Result<(), Err
     }
     keys.sort_unstable();
     match keys.windows(2).find(|pair| pair[0] == pair[1]) {
-        Some(pair) => Err(Error::field("items", format!("the key {} comes twice in the batch", printable(pair[0])))),
+        Some(pair) => Err(Error::field("items", format!("the key {} appears twice in the batch", printable(pair[0])))),
         None => Ok(()),
     }
 }

@@ -493,7 +493,7 @@ impl<C: Caller> Dispatcher<C> {
             }
             if Instant::now() >= deadline {
                 let message = format!(
-                    "the session has seen version {needed} of the map, and only {version} has come here; try again, or ask \
+                    "the session has seen version {needed} of the map, but this node has only version {version}; try again, or ask \
                      another node"
                 );
                 return Err(Error::new(Reason::TooStale, message).with("wanted", needed));

@@ -250,7 +250,7 @@ impl<C: Caller> RowWatch<C> {
                 None => Ok(self.questions.next().await),
             };
             let Ok(answer) = answer else { continue };
-            let answer = answer.ok_or_else(|| Error::new(Reason::Internal, "a watch has nothing to wait for"))?;
+            let answer = answer.ok_or_else(|| Error::new(Reason::Internal, "a watch has no request under way"))?;
             if let Some(batch) = self.add(answer)? {
                 return Ok(batch);
             }

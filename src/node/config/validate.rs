@@ -117,7 +117,7 @@ impl NodeConfig {
                 !label.is_empty() && label.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-'))
             };
             errors.require("etcd.tls_suffix", suffix.split('.').all(is_label), || {
-                format!("{suffix:?} is no domain in lower case, such as etcd.example.com")
+                format!("{suffix:?} is not a domain in lower case, such as etcd.example.com")
             });
         }
         if let Some(url) = &self.etcd_advertise {

@@ -157,7 +157,7 @@ impl Meter {
             sizes.into_iter().find(|(_, used, limit)| adds && *limit > 0 && used >= limit)
         {
             let message = format!(
-                "{owner} has {used} {unit}, and its quota is {limit}: delete rows, or have the quota raised; deletes and \
+                "{owner} has {used} {unit}, and its quota is {limit}: delete rows, or ask an administrator to raise the quota; deletes and \
                  reads go on"
             );
             let error = refusal("quota", ErrorKind::QuotaExceeded, message).retry_after(RETRY_FULL_MS);

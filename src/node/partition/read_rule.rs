@@ -55,7 +55,11 @@ impl Partition {
 
         let began_empty = in_map.epoch.members == 0 && in_map.members.contains(&self.group.replica());
         if !self.group.has_first_state() && !began_empty {
-            return if planted(Bug::EmptyReplicaAnswers) { Ok(()) } else { Err(refusal("has not got its rows yet")) };
+            return if planted(Bug::EmptyReplicaAnswers) {
+                Ok(())
+            } else {
+                Err(refusal("has not received its rows yet"))
+            };
         }
 
         let is_last = || old_bounds == OldBounds::WithoutQuorum && self.context.liveness.quorum_lost(&in_map.members);

@@ -296,7 +296,7 @@ pub fn split_partition(
                 return Err(Error::field("partition", message));
             }
             timeout_at(deadline, node.routing.changed_since(seen)).await.map_err(|_elapsed| {
-                let message = format!("partition {id} is being split, but not in time; the split continues");
+                let message = format!("partition {id} was not split before the deadline; the split continues");
                 Error::new(Reason::DeadlineExceeded, message).outcome(Outcome::Unknown)
             })?;
         }

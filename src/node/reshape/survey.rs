@@ -212,7 +212,7 @@ pub async fn survey_partition(node: &Node, id: PartitionId, from: Option<NodeId>
     let answered = driver.iter().filter(|node| replies.contains_key(node)).count();
     if answered <= driver.len() / 2 {
         let message = format!(
-            "{answered} of the {} members of the placement driver answer, which is no quorum, and without it nothing can be \
+            "{answered} of the {} members of the placement driver answer, which is no quorum, and without one nothing can be \
              recovered; start their nodes again: {}; if they are lost for good, see `meridian cluster recover`",
             driver.len(),
             driver.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")

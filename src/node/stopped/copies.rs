@@ -19,7 +19,7 @@ impl Stopped {
             let is_copying = !is_member && partition.phase != Phase::Creating;
             if is_copying {
                 losses.push((partition.keyspace, store.span().clone()));
-                faults.push(format!("{id} comes from {node}, which is no member of it, and may lack many rows"));
+                faults.push(format!("{id} comes from {node}, which is not one of its members, and may lack many rows"));
             }
             let last = LogPosition { index: store.applied(), term: 0 };
             replicas.push(Found { id, keyspace: partition.keyspace, last, is_copying, known_from: 0, store });

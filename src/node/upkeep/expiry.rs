@@ -128,7 +128,7 @@ async fn write_stamp(partition: &Partition) -> bool {
 
     let written = partition.group().write(partition.empty_entry(), Instant::now() + ENTRY_DEADLINE).await;
     if let Err(error) = &written {
-        tracing::debug!(partition = %partition.id, ?error, "an entry that says what time it is was not written");
+        tracing::debug!(partition = %partition.id, ?error, "the log entry that expires rows was not written");
     }
     written.is_ok()
 }

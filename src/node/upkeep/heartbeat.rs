@@ -112,7 +112,7 @@ pub(crate) async fn run(node: Weak<Node>) {
         publish_metrics(&this, &census);
         if beats.is_multiple_of(CLOCK_EVERY_PINGS) {
             let is_wrong = publish_clock(&this, &partners.nodes);
-            warn_once(&mut was_wrong, is_wrong, "the wall clock differs much from those of the other nodes");
+            warn_once(&mut was_wrong, is_wrong, "the wall clock is far from those of the other nodes");
         }
     }
 }

@@ -51,7 +51,8 @@ pub async fn hold(node: &Node, partition: &Partition, owner: Option<u64>, deadli
         return Ok(());
     }
 
-    let late = |_| Error::new(Reason::DeadlineExceeded, "the deadline passed before the partition remembered changes");
+    let late =
+        |_| Error::new(Reason::DeadlineExceeded, "the deadline passed before the partition began to keep a history");
     let _writing = timeout_at(deadline, partition.hold_use.writing.lock()).await.map_err(late)?;
     if look().is_held {
         return Ok(());

@@ -58,7 +58,8 @@ pub async fn hold(node: &Node, partition: &Partition, deadline: Instant) -> Resu
     if is_held(partition) {
         return Ok(());
     }
-    let late = || Error::new(Reason::DeadlineExceeded, "the deadline passed before the partition remembered changes");
+    let late =
+        || Error::new(Reason::DeadlineExceeded, "the deadline passed before the partition began to keep a history");
     let _writing = timeout_at(deadline, partition.hold_use.writing.lock()).await.map_err(|_elapsed| late())?;
     if is_held(partition) {
         return Ok(());

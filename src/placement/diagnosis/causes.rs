@@ -101,7 +101,7 @@ fn frequent_elections(view: &View<'_>) -> Option<Finding> {
         words::all_of(&nodes),
         words::partitions(&groups)
     );
-    let action = "Look there for hand-overs in the log, lost packets, a lack of CPU, and long round trips in `meridian node list`";
+    let action = "Check that node's log for leader transfers, its CPU and packet loss, and the round trips in `meridian node list`";
     (!nodes.is_empty()).then(|| {
         Kind::FrequentElections.finding(what, action, "Requests wait during each election").on(&nodes).of(&groups)
     })

@@ -290,7 +290,7 @@ fn history_shortened(view: &View<'_>) -> Option<Finding> {
     let nodes = alive_with(view, |known| known.shortens_history);
     let what =
         format!("within the last hour, {} gave up history for lack of memory or disk space", words::all_of(&nodes));
-    let details = "Reads at a time and watches reach back less far than asked for";
+    let details = "Reads of the past and watches cannot go back as far as configured";
     (!nodes.is_empty()).then(|| {
         Kind::HistoryShortened
             .finding(what, "Delete rows, give the nodes more memory or disk space, or add nodes", details)
@@ -301,7 +301,7 @@ fn history_shortened(view: &View<'_>) -> Option<Finding> {
 fn snapshots_wait(view: &View<'_>) -> Option<Finding> {
     let nodes = alive_with(view, |known| known.snapshots_wait);
     let what = format!("snapshots for {} wait for memory, and are received one after the other", words::all_of(&nodes));
-    let details = "That ends by itself. A node with more free memory takes more of them at once";
+    let details = "No action is needed. A node with more free memory receives more snapshots at once";
     (!nodes.is_empty()).then(|| Kind::SnapshotsWait.finding(what, "", details).on(&nodes))
 }
 
@@ -315,7 +315,10 @@ fn not_heard_yet(view: &View<'_>) -> Option<Finding> {
 
 fn unwatched(view: &View<'_>) -> Option<Finding> {
     let count = view.facts.nodes.values().filter(|known| known.contact == Contact::Unwatched).count();
-    let what = format!("{} has no news from the placement driver, and knows only how its partners are", view.facts.me);
+    let what = format!(
+        "{} has not heard from the placement driver, and knows only the nodes that share its partitions",
+        view.facts.me
+    );
     let details = format!("{count} other {} as alive", verb(count, "node counts", "nodes count"));
     (count > 0)
         .then(|| Kind::NoNews.finding(what, "Ask a member of the placement driver", details).on([&view.facts.me]))
@@ -432,10 +435,12 @@ fn few_replicas(view: &View<'_>, figures: &Figures) -> Option<Finding> {
     let has_lost_nodes = view.map.policies().highest_forgotten_node > 0
         || view.map.nodes().values().any(|node| node.standing == Standing::Removed);
     if view.facts.is_starting() && (have_place || !has_lost_nodes) {
-        return Some(Kind::TooFewReplicas.finding(what, "", "They are made as nodes join").at(Level::Starting).of(few));
+        return Some(
+            Kind::TooFewReplicas.finding(what, "", "They are created as nodes join").at(Level::Starting).of(few),
+        );
     }
     let (action, details) = if have_place {
-        ("", "The missing ones are being made".to_owned())
+        ("", "The missing replicas are being created".to_owned())
     } else {
         (
             "Add nodes",
@@ -514,7 +519,7 @@ fn clocks(facts: &Facts) -> Vec<Finding> {
         && facts.clocks().len() == 2
     {
         let what = format!("the clocks of {a} and {b} differ by {}", words::time(ahead.unsigned_abs()));
-        return vec![Kind::ClockWrong.finding(what, "Set the wrong one", details).on([a, b])];
+        return vec![Kind::ClockWrong.finding(what, "Correct the clock that is wrong", details).on([a, b])];
     }
     let one = |(node, ahead): &(NodeId, i64)| {
         let side = if *ahead > 0 { "ahead" } else { "behind" };
@@ -529,7 +534,7 @@ fn versions_ahead(facts: &Facts) -> Option<Finding> {
     let (most_ms, ids) = (*wrong.values().max()?, Vec::from_iter(wrong.keys().copied()));
     let what =
         format!("the versions of {} are up to {} ahead of the clocks", words::partitions(&ids), words::time(most_ms));
-    let details = "This ends when the clocks get there. Until then, reads and restores at a time of day miss newer writes, \
+    let details = "This ends when the clocks catch up. Until then, reads and restores at a time of day miss newer writes, \
                    and rows with a TTL can expire early if all nodes restart at once";
     Some(Kind::VersionsAhead.finding(what, "Check the clocks, and restart only one node at a time", details).of(&ids))
 }

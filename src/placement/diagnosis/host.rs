@@ -28,14 +28,14 @@ impl Kind {
             Self::NameLookups => "slow or failing look-ups of names",
             Self::UncleanStarts => "repeated unclean starts",
             Self::MemoryLimit => "less memory than the settings assume",
-            Self::MemoryShared => "other users of its memory",
+            Self::MemoryShared => "other processes or files that share its memory limit",
             Self::ClientsWait => "clients that wait for memory",
             Self::TornReads => "strong reads that are not one moment",
             Self::DroppedPurged => "a recent early deletion of a dropped keyspace",
             Self::EtcdRevisionLarge => "a store whose revision has 15 or more digits",
             Self::ChangeStuck => "a split or merge that does not end",
             Self::ChildUnwritten => "a new partition that is not on its disk",
-            Self::CheckFailed => "a check that cannot be made",
+            Self::CheckFailed => "a host check that cannot run",
             _ => return None,
         })
     }
@@ -106,13 +106,15 @@ const fn advice(fault: Kind) -> (&'static str, &'static str) {
         }
         Kind::DescriptorsUsedUp => (MORE_FILES, "New clients are refused, but nodes get in"),
         Kind::DescriptorsLow => (MORE_FILES, ""),
-        Kind::CertificateExpired => (RENEW, "Programs that check it cannot connect"),
+        Kind::CertificateExpired => (RENEW, "Clients that verify the certificate cannot connect"),
         Kind::CertificateExpires => (RENEW, ""),
         Kind::ClientCertificateExpires => (
             "Give the program a new one from `meridian cert renew DIR --keep-ca`, and restart it",
             "With an expired certificate it cannot connect again",
         ),
-        Kind::TlsFilesUnusable => ("Correct them before the next restart", "The earlier files stay in use until then"),
+        Kind::TlsFilesUnusable => {
+            ("Correct these files before the next restart", "The earlier files stay in use until then")
+        }
         Kind::WildcardCertificate => (
             "Give all nodes certificates with the exact name",
             "Until then, every matching wildcard certificate of the CA has all permissions",

@@ -38,7 +38,7 @@ impl Cause {
         match self {
             Self::NoNode => "no node is in that zone",
             Self::Blocked(why) => why,
-            Self::ReplicaComes => "a replica is yet to move there",
+            Self::ReplicaComes => "no replica has moved there yet",
             Self::LeaderComes => "the replica there takes over once it is steady",
         }
     }

@@ -38,7 +38,7 @@ const fn advice(obstacle: Obstacle) -> Option<(&'static str, &'static str)> {
             Some(("gets its requests in the order of the keys", "Use a keyspace with `--layout hashed` for such keys"))
         }
         Obstacle::Transactions => Some((
-            "has many transactions that a split would divide, which makes them slower",
+            "has many transactions that would span two partitions after a split, and become slower",
             "Give the rows of a transaction a common prefix in an ordered keyspace, or use larger machines",
         )),
         Obstacle::EtcdStore => {

@@ -66,7 +66,7 @@ pub fn explain(view: &View<'_>, partition: &Partition) -> Vec<String> {
         ));
     }
     if has_surplus(view, partition) {
-        found.push(format!("it is to keep {wanted} of its members; the others are removed when enough have caught up"));
+        found.push(format!("it will keep {wanted} of its members; the others are removed when enough have caught up"));
     }
     let has_zones = !view.map.leader_zones(partition.keyspace).is_empty();
     match (view.leader(partition), partition.target.first().map(|first| first.node)) {
@@ -158,7 +158,7 @@ fn members_at_work(view: &View<'_>, partition: &Partition) -> Vec<String> {
 fn change(partition: &Partition) -> Option<String> {
     if let Some(split) = &partition.split {
         let (child, at) = (split.child, printable(&split.at));
-        return Some(format!("it is being split at {at}: its leader moves what follows to the new {child}"));
+        return Some(format!("it is being split at {at}: its leader moves the keys from there on to the new {child}"));
     }
     if let Some(merge) = &partition.merge {
         let with = merge.with;

@@ -291,7 +291,7 @@ fn the_doctor_and_the_partition_say_why_it_is_led_elsewhere() {
     check(&state, &[], false, "the replica there takes over once it is steady");
     check(&state, &[1], true, "n1 is out of contact");
     state.apply(set(keyspace, "d")).unwrap();
-    check(&state, &[], false, "a replica is yet to move there");
+    check(&state, &[], false, "no replica has moved there yet");
     check(&state, &[4], true, "that zone has no replica, and n4 is out of contact");
     check(&state, &[1], true, "that zone has no replica, and the move waits for n1");
     state.apply(Command::RegisterNode(process(4, "e"))).unwrap();

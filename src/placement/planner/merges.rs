@@ -99,7 +99,7 @@ impl MergePlanner {
                     continue;
                 }
                 let bytes = left_load.bytes + right_load.bytes;
-                let why = format!("they hold {bytes} bytes together, and were asked little for {} s", idle_ms / 1_000);
+                let why = format!("they hold {bytes} bytes together, and had few requests for {} s", idle_ms / 1_000);
                 proposals.push(MergeProposal { left: left.id, right: right.id, why });
                 *self.proposed.entry([left.id, right.id]).or_default() += 1;
                 // The right partition cannot be merged with its other neighbour at the same time.

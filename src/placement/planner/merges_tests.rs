@@ -44,7 +44,7 @@ fn small_idle_neighbours_are_merged_after_an_hour_if_they_were_split() {
     assert_eq!(merge_planner.plan(state.map(), &loads, 7 + HOUR_MS - 1), []);
     let proposals = merge_planner.plan(state.map(), &loads, 7 + HOUR_MS);
     assert_eq!(pairs(&proposals), [[ids[0], ids[1]]], "the third one waits, and partitions that were never split stay");
-    assert_eq!(proposals[0].why, "they hold 2097152 bytes together, and were asked little for 3600 s");
+    assert_eq!(proposals[0].why, "they hold 2097152 bytes together, and had few requests for 3600 s");
 }
 
 #[test]

@@ -245,13 +245,12 @@ fn the_reason_names_the_size_and_where_it_comes_from() {
         let planned = SplitPlanner::new(None).plan(world.state.map(), &liveness(1..=nodes, &[]), &world.loads, 0);
         planned.first().map(|proposal| proposal.why.clone())
     };
-    let expected =
-        "it holds 70000000 bytes, and is split from 67108864 on, because there are fewer partitions than nodes";
+    let expected = "it holds 70000000 bytes, and the limit is 67108864, because there are fewer partitions than nodes";
     assert_eq!(why(4, 70_000_000).as_deref(), Some(expected));
     assert_eq!(why(3, 70_000_000), None, "each node has a replica already");
     assert_eq!(
         why(1, 1 << 30).as_deref(),
-        Some("it holds 1073741824 bytes, and is split from 1073741824 on"),
+        Some("it holds 1073741824 bytes, and the limit is 1073741824"),
         "the size for small nodes"
     );
 }

@@ -166,7 +166,7 @@ impl SplitPlanner {
         let may = |by: SplitBy| now_ms >= ignored_until_ms[by as usize];
         if load.bytes >= size_max {
             self.due_since_ms.entry(id).or_insert(now_ms);
-            let why = format!("it holds {} bytes, and is split from {size_max} on{size_reason}", load.bytes);
+            let why = format!("it holds {} bytes, and the limit is {size_max}{size_reason}", load.bytes);
             let proposal = SplitProposal { partition: id, by: SplitBy::Bytes, bytes_min: Some(size_max), why };
             return may(SplitBy::Bytes).then_some((load.bytes as f64 / size_max as f64, proposal));
         }
@@ -233,7 +233,7 @@ pub enum NoSplitPoint {
     #[error("it has no split point: no split leaves a part of its work on either side for long")]
     NoPoint,
     /// Each point that divides the work also divides many transactions.
-    #[error("a split would divide many of its transactions")]
+    #[error("after a split, many of its transactions would span two partitions")]
     Transactions,
 }
 

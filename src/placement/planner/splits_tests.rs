@@ -51,7 +51,7 @@ fn large_partitions_are_split_at_once_and_not_again_before_they_have_reported() 
     let reported = loads(&[(ids[0], bytes(64 * MIB)), (ids[1], bytes(64 * MIB - 1)), (ids[2], bytes(200 * MIB))]);
     let proposals = planner.plan(state.map(), &one, &reported, 0);
     assert_eq!(partitions(&proposals), [(ids[2], SplitBy::Bytes), (ids[0], SplitBy::Bytes)]);
-    assert_eq!(proposals[1].why, "it holds 67108864 bytes, and is split from 67108864 on");
+    assert_eq!(proposals[1].why, "it holds 67108864 bytes, and the limit is 67108864");
     assert_eq!(planner.plan(state.map(), &one, &reported, 1_000), [], "proposed already");
     planner.split_done(ids[2], ids[3], 2_000);
     planner.split_useless(ids[0], SplitBy::Bytes, 2_000);

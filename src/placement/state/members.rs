@@ -48,7 +48,7 @@ impl State {
         let nodes: BTreeSet<NodeId> = members.iter().map(|replica| replica.node).collect();
         let invalid = |why: String| Err(Refusal::ReportInvalid { partition: id, why });
         if members.is_empty() || nodes.len() != members.len() {
-            return invalid(format!("they are not on distinct nodes: {members:?}"));
+            return invalid(format!("two of them share a node: {members:?}"));
         }
         // Otherwise only replicas that the driver never assigned are refused: the group's log decides who its members
         // are.
@@ -92,7 +92,7 @@ impl State {
         }
         let distinct: BTreeSet<&NodeId> = nodes.iter().collect();
         if distinct.len() != nodes.len() || !limits::REPLICAS.contains(&(nodes.len() as u32)) {
-            return outdated(format!("no possible set of nodes: {nodes:?}"));
+            return outdated(format!("not a valid set of nodes: {nodes:?}"));
         }
         if let Some(node) = nodes.iter().find(|node| !self.map.nodes().contains_key(node)) {
             return outdated(format!("{node} does not exist"));

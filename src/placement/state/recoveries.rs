@@ -19,7 +19,7 @@ impl State {
 
         let known = self.recoverable(asked.partition, asked.epoch)?;
         let Some(survivor) = known.replicas().find(|replica| replica.id == asked.survivor) else {
-            let why = format!("{} is no replica of it", asked.survivor);
+            let why = format!("{} is not one of its replicas", asked.survivor);
             return Err(Refusal::StepOutdated { partition: known.id, why });
         };
 

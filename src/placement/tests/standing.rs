@@ -112,7 +112,7 @@ fn the_assessment_says_what_a_leaving_node_waits_for() {
         let assessment = assess(state.map(), NodeId(2), Standing::Leaving, &alive(&[1, 2, 3, 4]), |_| false);
         assessment.waiting.into_iter().find(|blocker| blocker.partition == held[0]).map(|blocker| blocker.why)
     };
-    let not_begun = "its replica is still to be moved, because the cluster moves only some at the same time";
+    let not_begun = "its replica waits for its move, because the cluster limits concurrent moves";
     assert_eq!(why(&state).as_deref(), Some(not_begun));
     let partition = state.map().partition(held[0]).expect("known").clone();
     let other = (1..=4).map(NodeId).find(|node| partition.replica_on(*node).is_none()).expect("four nodes");

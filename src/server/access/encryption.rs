@@ -64,7 +64,8 @@ impl Process {
         if !request.anyway && !node.routing().map().requires_tls() {
             let obstacles = self.obstacles(node).await;
             if !obstacles.is_empty() {
-                let message = format!("not everybody can use encrypted connections yet: {}", obstacles.join("; "));
+                let message =
+                    format!("not all nodes and clients can use encrypted connections yet: {}", obstacles.join("; "));
                 return Err(Error::field("anyway", message));
             }
         }

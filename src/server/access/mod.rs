@@ -96,7 +96,7 @@ pub(super) enum Proof {
 }
 
 impl Proof {
-    /// The proof in the text of a token. `None`: this is no token.
+    /// The proof in the text of a token. `None`: this is not a token.
     pub(super) fn of_token(text: &str) -> Option<Self> {
         let (id, secret) = user_token::parts_of(text.trim())?;
         Some(Self::Token(id.into(), user_token::hash_of(secret)))
@@ -335,7 +335,7 @@ impl Process {
         match (need_of(path), &sender.rights) {
             (Some(Need::User), Rights::Of(_)) => Ok(()),
             _ => {
-                let message = format!("{path} is no call of the web console, which only reads");
+                let message = format!("{path} is not a call of the web console, which only reads");
                 Err(self.refuse(sender, Error::of_kind(ErrorKind::PermissionDenied, message), false))
             }
         }

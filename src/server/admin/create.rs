@@ -81,13 +81,13 @@ fn create_of(request: v1::CreateKeyspaceRequest, node: &Node) -> Result<CreateKe
         }
         Ok(v1::KeyKind::Unspecified | v1::KeyKind::Bytes) => KeyKind::Bytes,
         Ok(v1::KeyKind::Integer) => KeyKind::Integer { max: if request.max == 0 { u64::MAX } else { request.max } },
-        Err(_) => return Err(Error::field("keys", format!("{} is no kind that this server knows", request.keys))),
+        Err(_) => return Err(Error::field("keys", format!("{} is not a kind that this server knows", request.keys))),
     };
     let layout = match v1::Layout::try_from(request.layout) {
         Ok(v1::Layout::Unspecified | v1::Layout::Ordered) => Layout::Ordered,
         Ok(v1::Layout::Hashed) => Layout::Hashed,
         Err(_) => {
-            return Err(Error::field("layout", format!("{} is no layout that this server knows", request.layout)));
+            return Err(Error::field("layout", format!("{} is not a layout that this server knows", request.layout)));
         }
     };
     if request.partitions > 1 && !request.split_at.is_empty() {

@@ -3,7 +3,7 @@
 //! Each check returns the faults that it finds. They go to all nodes with the pings, and
 //! [`meridian_placement::diagnosis`] turns them into findings.
 //!
-//! Invariant: a check that cannot be made is a fault.
+//! Invariant: a host check that cannot run is a fault.
 
 pub(crate) mod allocator;
 mod certificates;

@@ -142,7 +142,8 @@ impl Call<'_> {
         let (map, name) = (self.node.routing().look(), op::keyspace_name(name));
         let keyspace = map.keyspace_by_name(name).ok_or_else(|| keyspace_unknown(name))?;
         if map.partition(self.partition.id).is_some_and(|partition| partition.keyspace != keyspace.id) {
-            let error = Error::new(Reason::WrongPartition, format!("{} is no partition of {name}", self.partition.id));
+            let error =
+                Error::new(Reason::WrongPartition, format!("{} is not a partition of {name}", self.partition.id));
             return Err(error.hint(self.node.hint(self.partition.id)));
         }
         Ok(())

@@ -82,7 +82,7 @@ async fn grows(layout: v1::Layout, keyspace: &'static str) {
     assert!(keys.iter().copied().eq(0..keys.len() as u64), "every row, once");
     // Further splits can still be under way.
     let is_split = |decision: &v1::Decision| {
-        decision.why.contains("and is split from 65536 on") && decision.result.starts_with("done: the upper half is ")
+        decision.why.contains("and the limit is 65536") && decision.result.starts_with("done: the upper half is ")
     };
     eventually("the reason of a split", async || decisions(&cluster, keyspace).await.into_iter().find(is_split)).await;
 }
@@ -127,5 +127,5 @@ async fn idle_neighbours_that_a_split_created_are_merged() {
         let decisions = decisions(&cluster, "idle").await;
         decisions.into_iter().find(|decision| decision.what.ends_with("is merged into it") && decision.result == "done")
     });
-    assert!(told.await.why.contains("were asked little for"));
+    assert!(told.await.why.contains("had few requests for"));
 }

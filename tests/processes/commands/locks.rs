@@ -151,7 +151,7 @@ async fn a_lock_that_waits_says_for_whom() {
     let holder = Holder::start(&fleet, &[], TWO_PROCESSES).await;
     fleet.ok(&["kv", "put", "user/anna", "1"]);
     for (name, expected) in
-        [("job", format!("pid {} has held it for", holder.lock.id())), ("user/anna", "is no lock".into())]
+        [("job", format!("pid {} has held it for", holder.lock.id())), ("user/anna", "is not a lock".into())]
     {
         let mut waiting = meridian();
         waiting.args(["lock", name, "--endpoints", &fleet.address(0), "--", "true"]).stderr(Stdio::piped());

@@ -286,9 +286,10 @@ async fn the_driver_is_lost(world: &World, keys: &[u64]) {
         partition.members.iter().filter(|member| members.contains(&member.node.0)).count() < 2
     };
     let keys: Vec<u64> = keys.iter().step_by(10).filter(keeps_quorum).copied().collect();
-    for (lost, finding) in
-        [(&members[..3], "the placement driver has no quorum"), (&members[3..], "knows only how its partners are")]
-    {
+    for (lost, finding) in [
+        (&members[..3], "the placement driver has no quorum"),
+        (&members[3..], "knows only the nodes that share its partitions"),
+    ] {
         join_all(lost.iter().map(|n| world.crash(*n, Lose::All))).await;
         join_all(keys.iter().map(|key| put(world, via, *key))).await;
         // Also long enough to stop watching the nodes that the writes have needed.

@@ -150,7 +150,10 @@ fn transactions_are_divided_for_a_full_link_but_not_for_cpu() {
             sleep(Duration::from_secs(1)).await;
         }
         let findings = meridian_node::diagnose(&world.node(leader), &[].into()).findings;
-        assert!(!is_split() && findings.iter().any(|one| one.what.contains("a split would divide")), "{findings:?}");
+        assert!(
+            !is_split() && findings.iter().any(|one| one.what.contains("would span two partitions")),
+            "{findings:?}"
+        );
 
         load.spawn(fill_link(world.clone(), leader));
         eventually("the partition is split", || is_split().then_some(()).ok_or_else(String::new)).await;

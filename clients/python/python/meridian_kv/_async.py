@@ -339,7 +339,7 @@ class AsyncKeyspace(Generic[K]):
         confirm_absent: bool | None = None,
         deadline: Seconds | None = None,
     ) -> tuple[Row[K], Expiry] | None:
-        """Reads one row, and also returns when it ends by itself."""
+        """Reads one row, and also returns when it expires."""
         options = (consistency, max_staleness, session, or_degrade, deadline, version_of(at))
         found = await self._rows.get_with_expiry(key, options, confirm_absent)
         return found and (found[0], Expiry._of(*found[1]))

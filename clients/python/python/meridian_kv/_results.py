@@ -61,7 +61,7 @@ class Event(Generic[K]):
 
 @dataclass(frozen=True)
 class Expiry:
-    """When a row ends by itself."""
+    """When a row expires."""
 
     #: The time, in UTC. `None`: the row stays until it is deleted.
     at: datetime | None

@@ -118,7 +118,7 @@ export class Mirror implements Disposable {
 
     if (isSame || this.#version >= version) return;
     if (options.signal?.aborted || this.#life.signal.aborted) throw new MeridianError(cancelled(options.signal));
-    throw errorOf('DEADLINE_EXCEEDED', `the mirror has not got the write with version ${version} in time`);
+    throw errorOf('DEADLINE_EXCEEDED', `the mirror has not received the write with version ${version} in time`);
   }
 
   close(): void {

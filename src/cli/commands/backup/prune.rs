@@ -33,7 +33,7 @@ pub(super) async fn prune(args: &Prune, output: &mut Output) -> Result<(), Failu
     let (keep_ms, target) = (args.keep.announce(), open_target(&args.target, false, VERIFY_PATIENCE)?);
     let timeline = Timeline::read(&target).await?;
     for (id, why) in &timeline.series.unreadable {
-        print_message(&format!("warning: the backup {id} stays with all that it may need, because {why}"));
+        print_message(&format!("warning: the backup {id} is kept, with all files that it may need, because {why}"));
     }
     let outdated = timeline.outdated(&target, keep_ms).await?;
     if !args.dry_run {
@@ -48,7 +48,7 @@ pub(super) async fn prune(args: &Prune, output: &mut Output) -> Result<(), Failu
         })),
         Format::Plain => ids.iter().try_for_each(|id| output.line(id)),
         Format::Table if ids.is_empty() && outdated.changes_files() == 0 => {
-            output.line("nothing to remove; a full backup goes only together with all that build on it")
+            output.line("nothing to remove; a full backup is removed only together with its incremental backups")
         }
         Format::Table => {
             let verb = if args.dry_run { "would remove" } else { "removed" };

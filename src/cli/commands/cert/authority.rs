@@ -53,8 +53,8 @@ impl Authority {
 
     /// Reads a CA that [`Self::new`] has made. `certificates` has its certificate, and perhaps those of other CAs.
     pub(super) fn read(key: &str, certificates: &str) -> anyhow::Result<Self> {
-        let key = KeyPair::from_pem(key).context("the CA key is no private key in PEM (PKCS #8)")?;
-        let certificates = parse(certificates).context("the CA certificate is no certificate in PEM")?;
+        let key = KeyPair::from_pem(key).context("the CA key is not a private key in PEM (PKCS #8)")?;
+        let certificates = parse(certificates).context("the CA certificate is not a certificate in PEM")?;
         let own = certificates.iter().map(Certificate::tbs_certificate).find(|certificate| {
             certificate.subject_public_key_info().subject_public_key.raw_bytes() == key.public_key_raw()
         });
@@ -254,7 +254,7 @@ mod tests {
         assert!(Authority::read(&one.0.key(), &[other.1.as_str(), &one.1].concat()).is_ok());
         let error = |key: &str, certificates: &str| Authority::read(key, certificates).err().unwrap().to_string();
         assert!(error(&one.0.key(), &other.1).contains("does not belong"));
-        assert!(error(&one.1, &one.1).contains("no private key"));
+        assert!(error(&one.1, &one.1).contains("not a private key"));
         assert!(error(&one.0.key(), "").contains("no certificate"));
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).unwrap();
         let foreign = CertificateParams::new(["ca".to_owned()]).unwrap().self_signed(&key).unwrap().pem();

@@ -128,7 +128,7 @@ fn new(args: &Names, now: Duration, output: &mut Output) -> Result<(), Failure> 
     print(slice::from_ref(&folder), is_new, output)?;
     advise(output, &format!("next: copy {} to every node, and start the nodes with --tls", folder.display()))?;
     let dir = args.dir.display();
-    advise(output, &format!("before the certificate ends: meridian cert renew {dir} --keep-ca"))?;
+    advise(output, &format!("before the certificate expires: meridian cert renew {dir} --keep-ca"))?;
     advise(output, &format!("keep {} on this machine: whoever has it can add nodes", key.display()))
 }
 

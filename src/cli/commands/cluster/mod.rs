@@ -119,7 +119,7 @@ async fn status(remote: &Remote, output: &mut Output) -> Result<(), Failure> {
             let health = match (status.healthy, status.starting) {
                 (true, _) => "healthy",
                 (false, true) if status.nodes.iter().any(|node| node.progress.is_some()) => "starting",
-                (false, true) => "starting: look again in some seconds",
+                (false, true) => "starting: try again in a few seconds",
                 (false, false) => "NOT healthy",
             };
             let present = || status.nodes.iter().filter(|node| is_present(node));

@@ -70,7 +70,7 @@ fn sentences(reply: &v1::RaiseFeatureLevelReply) -> Vec<String> {
     let nodes = behind.iter().map(|node| match node.feature_level {
         0 if node.silent_ms < RESTARTING_MS => {
             format!(
-                "n{} is out of contact, but was heard lately: if it is restarting, try again in some seconds",
+                "n{} is out of contact, but answered recently: if it is restarting, try again in a few seconds",
                 node.node
             )
         }

@@ -72,7 +72,7 @@ impl Package {
             [0x1f, 0x8b, ..] => Kind::Archive,
             _ if bytes.starts_with(b"!<arch>\ndebian") => Kind::Debian,
             _ => bail!(
-                "{name} is no Linux binary, .tar.gz or .deb; give --package the folder of a release, or one of its files"
+                "{name} is not a Linux binary, .tar.gz or .deb; give --package the folder of a release, or one of its files"
             ),
         };
         let processor = PROCESSORS.iter().find(|(uname, debian, elf)| match kind {

@@ -93,7 +93,7 @@ impl Host {
         ensure!(!self.ssh.is_empty(), "a host has no name; write ssh = \"h1\"");
         ensure!(
             is_name && self.ssh.rsplit('@').skip(1).all(is_word),
-            "{:?} is no host; write h1, admin@h1 or 10.0.0.1. The port of ssh belongs into ~/.ssh/config",
+            "{:?} is not a host; write h1, admin@h1 or 10.0.0.1. The port of ssh belongs in ~/.ssh/config",
             self.ssh
         );
         Ok(())
@@ -203,7 +203,7 @@ impl Spec {
             let address = if host.address.is_empty() { look_up(&host.ssh)? } else { host.address.clone() };
             let checked = cert::host_name(&address).ok().filter(|address| !address.contains('*'));
             host.address =
-                checked.with_context(|| format!("{}: {address:?} is no host name or IP address", host.name()))?;
+                checked.with_context(|| format!("{}: {address:?} is not a host name or IP address", host.name()))?;
         }
         for (at, host) in self.hosts.iter().enumerate() {
             let (name, address) = (host.name(), &host.address);
@@ -422,9 +422,9 @@ mod tests {
             ("host = ['h1']", "unknown field `host`"),
             ("hosts = [{ zone = 'a' }]", "has no name"),
             ("hosts = [{ ssh = 'h1', zone = 'rack 1' }]", "no white space"),
-            ("hosts = ['h1;h2']", "is no host"),
-            ("hosts = ['-v']", "is no host"),
-            ("hosts = ['$USER@h1']", "is no host"),
+            ("hosts = ['h1;h2']", "is not a host"),
+            ("hosts = ['-v']", "is not a host"),
+            ("hosts = ['$USER@h1']", "is not a host"),
             ("hosts = ['h1:22']", "~/.ssh/config"),
             ("hosts = ['h1', 'root@h1']", "listed twice"),
             ("hosts = ['h1', 'H1']", "same address"),

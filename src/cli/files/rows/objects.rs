@@ -263,7 +263,9 @@ fn row(keys: KeyText, text: &[u8]) -> Result<Parsed, String> {
 /// Reads a row of etcd or Consul. Both leave out an empty value. Only Consul's keys are plain text.
 fn encoded(keys: KeyText, fields: &Fields) -> Result<Parsed, String> {
     let wrong = |name: &str, what: &str| {
-        format!("the field `{name}` is no {what}; if the file is no export of etcd or Consul, add --value-column value")
+        format!(
+            "the field `{name}` is no {what}; if the file is not an export of etcd or Consul, add --value-column value"
+        )
     };
     let text = |name: &str| {
         let text = serde_json::from_slice::<Option<String>>(fields.get(name).unwrap_or(b"null"));
@@ -294,7 +296,10 @@ fn with_key(keys: KeyText, text: &[u8], exact: &Value) -> Result<Parsed, String>
     if is_nested(text) {
         return match &fields(text, 1).unwrap_or_default()[..] {
             [(name, key)] if KEYS_OF_MONGODB.contains(&&**name) && !is_nested(key) => with_key(keys, key, exact),
-            _ => Err(format!("the key {} is no string or number; choose another field with --key-column", shown(text))),
+            _ => Err(format!(
+                "the key {} is not a string or a number; choose another field with --key-column",
+                shown(text)
+            )),
         };
     }
     let key = match serde_json::from_slice(text) {
@@ -331,7 +336,7 @@ fn check(text: &[u8]) -> Result<(), String> {
     let Err(error) = serde_json::from_slice::<IgnoredAny>(text) else { return Ok(()) };
     let hint = match text.trim_ascii() {
         [b'{', .., b','] => "; there must be no comma after the object",
-        [b'/', b'/' | b'*', ..] | [b'#', ..] | [b'`', b'`', b'`', ..] => "; remove the line, it is no row",
+        [b'/', b'/' | b'*', ..] | [b'#', ..] | [b'`', b'`', b'`', ..] => "; remove the line, because it is not a row",
         [b'{', .., b'}'] => "",
         [b'{', ..] => "; each object must be whole on its line: jq -c . FILE",
         _ => "",

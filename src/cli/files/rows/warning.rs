@@ -100,7 +100,7 @@ impl RowWarning {
                 format!("key {key} has fewer cells than the table has columns; the missing ones are empty")
             }
             Self::Windows1252 => format!(
-                "key {key} or its value is not in UTF-8, and is read as Windows-1252; if the language is no Western one, \
+                "key {key} or its value is not in UTF-8, and is read as Windows-1252; if the language is not Western European, \
                  save the file as \"CSV UTF-8\" and load it again"
             ),
             Self::ListAsValue => format!(

@@ -110,7 +110,7 @@ impl RowWriter {
                 object.to_string()
             }
             RecordFormat::Consul => {
-                let no_text = |_| format!("the key {} is no text, which Consul needs", keys.shown(&row.key));
+                let no_text = |_| format!("the key {} is not text, which Consul needs", keys.shown(&row.key));
                 json!({ "key": std::str::from_utf8(&key).map_err(no_text)?, "flags": 0, "value": value() }).to_string()
             }
         };

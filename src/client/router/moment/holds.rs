@@ -93,6 +93,9 @@ impl<C: Caller> Router<C> {
                 answers => return answers,
             }
         }
-        Err(Error::new(Reason::Overloaded, "the partitions of these keys change all the time; try again"))
+        Err(Error::new(
+            Reason::Overloaded,
+            "the partitions of these keys were split or merged during each attempt; try again",
+        ))
     }
 }

@@ -250,7 +250,7 @@ pub(crate) async fn take_step(node: &Node, map: &Map, id: PartitionId, step: Ste
 
 async fn report(node: &Node, command: &Command) {
     if let Err(error) = node.driver().execute(command, Instant::now() + DRIVER_DEADLINE).await {
-        tracing::info!(?command, %error, "the placement driver has not got a step of a merge yet");
+        tracing::info!(?command, %error, "a step of a merge was not reported to the placement driver yet");
     }
 }
 
@@ -396,7 +396,7 @@ async fn merge_for(
             }
         }
         timeout_at(deadline, node.routing.changed_since(seen)).await.map_err(|_elapsed| {
-            let message = format!("{right} is being merged into {left}, but not in time; the merge continues");
+            let message = format!("{right} was not merged into {left} before the deadline; the merge continues");
             Error::new(Reason::DeadlineExceeded, message).outcome(Outcome::Unknown)
         })?;
     }

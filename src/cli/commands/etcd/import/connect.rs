@@ -154,7 +154,7 @@ impl Address {
         }
         let scheme = if tls.is_some() { "https" } else { "http" };
         let url = if text.contains("://") { text.to_owned() } else { format!("{scheme}://{text}") };
-        let malformed = || usage(&format!("{text:?} is no client URL of etcd, such as https://old1:2379"));
+        let malformed = || usage(&format!("{text:?} is not a client URL of etcd, such as https://old1:2379"));
         let uri: Uri = url.parse().map_err(|_| malformed())?;
         let (host, port) = uri.host().zip(uri.port_u16()).ok_or_else(malformed)?;
         match uri.scheme_str() {

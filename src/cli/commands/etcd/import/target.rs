@@ -85,7 +85,7 @@ impl Target {
         let page = insist(self.patience, async |_| self.remote.scan(request.clone()).await).await?;
         let keys = page.rows.iter().map(|row| etcd_key_value(&row.key, &row.value, row.lease));
         let keys =
-            keys.collect::<Option<_>>().ok_or_else(|| anyhow!("{} has a row that is no key of etcd", self.name))?;
+            keys.collect::<Option<_>>().ok_or_else(|| anyhow!("{} has a row that is not a key of etcd", self.name))?;
         Ok((keys, page.next_page_token))
     }
 
