@@ -1,10 +1,14 @@
 #!/usr/bin/env python3
-"""Reads the lines of `go -C benches/stalls run .` from stdin. Draws the chart of stalls.md, and prints its table."""
+"""Reads the lines of `go -C benches/stalls run .` from stdin. Draws the chart of stalls.md, and prints its table.
+
+Several runs of one store and upkeep give their medians, and the sum of their failed calls.
+"""
 
 import json
 import sys
 from dataclasses import dataclass
 from pathlib import Path
+from statistics import median
 
 sys.path.append(str(Path(__file__).parent / "figures"))
 
@@ -22,6 +26,25 @@ class Result:
     p99_ms: float
     p999_ms: float
     max_ms: float
+
+
+def medians(results: list[Result]) -> list[Result]:
+    runs: dict[tuple[str, str], list[Result]] = {}
+    for result in results:
+        runs.setdefault((result.store, result.upkeep), []).append(result)
+
+    return [
+        Result(
+            store=store,
+            upkeep=upkeep,
+            seconds=median(run.seconds for run in alike),
+            failed=sum(run.failed for run in alike),
+            p99_ms=median(run.p99_ms for run in alike),
+            p999_ms=median(run.p999_ms for run in alike),
+            max_ms=median(run.max_ms for run in alike),
+        )
+        for (store, upkeep), alike in runs.items()
+    ]
 
 
 def text_of(ms: float) -> str:
@@ -52,6 +75,7 @@ def main() -> None:
     if not results:
         sys.exit("stalls.py: stdin has no results")
 
+    results = medians(results)
     order = [result.upkeep for result in results]
     results.sort(key=lambda result: order.index(result.upkeep))
     CHART.write_text(chart(results))
