@@ -29,7 +29,9 @@ def interface(name: str, host: int) -> list[str]:
     """The neighbours are permanent, because all namespaces together may learn only 1,024."""
     others = [*range(1, HOSTS_MAX + 1), BRIDGE]
     neighbours = [f"neigh add {address(other)} lladdr {mac(other)} dev {name}" for other in others]
-    return ["link set lo up", f"addr add {address(host)}/24 dev {name}", f"link set {name} up", *neighbours]
+    # A wire carries single packets. Linux would queue 64 KiB as one, and a full queue would drop all of these for seconds.
+    up = f"link set {name} gso_max_segs 1 up"
+    return ["link set lo up", f"addr add {address(host)}/24 dev {name}", up, *neighbours]
 
 
 class Hosts:
