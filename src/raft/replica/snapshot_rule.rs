@@ -101,10 +101,11 @@ impl Debt {
     }
 
     /// Whether a replica that is about to get the stored snapshot should wait for a new one. If the last receiver has just
-    /// got a new one (`is_repeated`), only dead rows count: writes would otherwise cause a snapshot for each attempt.
+    /// got a new one (`is_repeated`), the log counts only if it doubles the transfer: writes would otherwise cause a snapshot
+    /// for each attempt.
     pub(crate) fn is_stale_for_transfer(&self, config: &RaftConfig, is_repeated: bool) -> bool {
         let surplus = (self.stored + self.log.bytes).saturating_sub(self.rows);
-        let surplus = if is_repeated { self.dead_bytes() } else { surplus };
+        let surplus = if is_repeated && surplus < self.rows { self.dead_bytes() } else { surplus };
         surplus >= (self.rows / TRANSFER_PART).max(config.snapshot_bytes / 64).max(1)
     }
 }
@@ -391,6 +392,8 @@ mod tests {
         assert_eq!(is_stale(written(80, 40, 45)), [false, false], "the log has rows that it needs");
         assert_eq!(is_stale(written(80, 80, 10)), [true, false]);
         assert_eq!(is_stale(written(80, 160, 0)), [true, true]);
+        assert_eq!(is_stale(written(80, 80, 79)), [true, false]);
+        assert_eq!(is_stale(written(80, 80, 80)), [true, true], "the rows were overwritten since the last move");
     }
 
     #[test]
