@@ -107,8 +107,8 @@ func (c *call) retry(try func(*link) *Error) *Error {
 				outcome = cmp.Or(err.Outcome, Unknown)
 			}
 		}
-		// NO_QUORUM tells the caller more than the timeout of the last attempt.
-		if last == nil || err.Kind != ErrDeadlineExceeded && err.Kind != ErrOutcomeUnknown {
+		// NO_QUORUM tells the caller more than the timeout of the last attempt. The refusal of an outdated route tells less.
+		if last == nil || last.isMisrouted || err.Kind != ErrDeadlineExceeded && err.Kind != ErrOutcomeUnknown {
 			last = err
 		}
 		if !c.mayRetry(l, err) || !c.backOff(count, waits.after(err), err) {

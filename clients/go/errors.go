@@ -65,6 +65,8 @@ type Error struct {
 	cause    error
 	// Whether the client or gRPC has made the error, and no node.
 	isLocal bool
+	// Whether it says only that the client has chosen the wrong replica.
+	isMisrouted bool
 }
 
 func (e *Error) Error() string {

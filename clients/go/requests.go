@@ -60,7 +60,7 @@ func errorOfReplica(err *Error) *Error {
 	switch err.Kind {
 	case "WRONG_PARTITION", "NOT_LEADER", ErrKeyspaceUnknown:
 		// The node may only have another map than the client.
-		return &Error{Kind: "LEADER_UNKNOWN", Outcome: err.Outcome, Message: err.Message}
+		return &Error{Kind: "LEADER_UNKNOWN", Outcome: err.Outcome, Message: err.Message, isMisrouted: true}
 	case "SESSION_EXPIRED":
 		// A replica says "unknown" only because of earlier attempts, and this is the first.
 		return err.with(NotApplied)

@@ -3,10 +3,13 @@
 import time
 from contextlib import closing
 
+import grpc
 import pytest
 
+from runner.api import kv
 from runner.cluster import Cluster, eventually
 from runner.fixtures import connect, each
+from runner.old_node import Relay, until_cancelled
 from runner.program import HOUR_MS, results
 from runner.proxy import Proxy
 from runner.routes import ROUTED, leaders, receivers, wait_until_direct
@@ -74,6 +77,42 @@ def test_a_port_forward_to_one_node_is_enough(cluster, running, stack):
             eventually(lambda: write() and traffic.connections, "the client has tried to reach a leader")  # noqa: B023
         assert write()
         assert program("count", prefix=program.language) == 12
+
+
+class SlowAfterSplit(Relay):
+    """Refuses each request that names a partition, as after a split. The others time out."""
+
+    def __init__(self, target):
+        self.refusals = 0
+        super().__init__(target, {}, {})
+
+    def service(self, call):
+        if call.method == "/meridian.v1.Kv/Pipeline":
+            return grpc.stream_stream_rpc_method_handler(self._answer)
+        return super().service(call)
+
+    def _answer(self, messages, context):
+        context.send_initial_metadata([])
+        for message in map(kv.PipelineRequest.FromString, until_cancelled(messages)):
+            yield kv.PipelineReply(replies=map(self._reply, message.requests)).SerializeToString()
+
+    def _reply(self, request):
+        is_named = request.HasField("route")
+        self.refusals += is_named
+        return kv.Reply(id=request.id, error={"reason": "WRONG_PARTITION" if is_named else "DEADLINE_EXCEEDED"})
+
+
+def test_an_outdated_route_does_not_hide_a_timeout(single, thin):
+    keyspace = single.keyspace()
+    with closing(SlowAfterSplit(single.listens[0])) as relay, single.proxies[0].leading_to(relay.address):
+
+        def is_timeout_after_refusal(program):
+            before = relay.refusals
+            error = program.fails("get", key="a", timeoutMs=500)
+            return relay.refusals > before and error.kind == "DEADLINE_EXCEEDED"
+
+        for program in connect(thin, single.addresses, keyspace):
+            eventually(lambda: is_timeout_after_refusal(program), f"{program.language} names the timeout")  # noqa: B023
 
 
 def test_a_lost_partition_costs_little_and_harms_no_other(fresh, running):

@@ -113,8 +113,8 @@ export class Calls {
       // The outcome of SESSION_EXPIRED allows for earlier attempts, which this client has counted itself.
       const told = link instanceof Failure ? 'not applied' : (result.metadata?.['this_attempt'] ?? result.outcome);
       if (told !== 'not applied') outcome = result.outcome ?? 'unknown';
-      // NO_QUORUM tells the caller more than the timeout of the last attempt.
-      if (!last || !['DEADLINE_EXCEEDED', 'OUTCOME_UNKNOWN'].includes(result.kind)) last = result;
+      // NO_QUORUM tells the caller more than the timeout of the last attempt. The refusal of an outdated route tells less.
+      if (!last || last.isMisrouted || !['DEADLINE_EXCEEDED', 'OUTCOME_UNKNOWN'].includes(result.kind)) last = result;
       plan.last = last;
       const mayPass = link instanceof Failure ? isBrief(result) : await this.recover(link, result, plan);
       pauses ??= new Pauses();
@@ -237,7 +237,7 @@ export class Calls {
     // A replica says "unknown" only because of earlier attempts, and this is the first.
     if (result.kind === 'SESSION_EXPIRED') return withOutcome(result, 'not applied');
     return KINDS_OF_OTHER_MAP.includes(result.kind)
-      ? new Failure('LEADER_UNKNOWN', result.message, { outcome: result.outcome })
+      ? new Failure('LEADER_UNKNOWN', result.message, { outcome: result.outcome, isMisrouted: true })
       : result;
   }
 

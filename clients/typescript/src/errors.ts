@@ -64,6 +64,8 @@ export class Failure {
   /** Set if a node has sent the error. */
   declare metadata?: Record<string, string>;
   declare cause?: unknown;
+  /** Set if it says only that the client has chosen the wrong replica. */
+  declare isMisrouted?: boolean;
 
   constructor(kind: string, message: string, more?: Partial<Failure>) {
     Object.assign(this, more, { kind, message });

@@ -88,9 +88,14 @@ final class Call<T> extends CompletableFuture<T> {
             if (!KINDS_OF_OTHER_MAP.contains(error.kind())) {
                 return error;
             }
-            return Errors.with(
-                    Errors.of("LEADER_UNKNOWN", error.details().getMessage()),
-                    error.outcome().orElse(null));
+            var misrouted = Errors.of("LEADER_UNKNOWN", error.details().getMessage());
+            misrouted.initCause(error);
+            return Errors.with(misrouted, error.outcome().orElse(null));
+        }
+
+        /** Whether an error says only that the client has chosen the wrong replica. */
+        static boolean isMisrouted(MeridianException error) {
+            return error.getCause() instanceof MeridianException cause && KINDS_OF_OTHER_MAP.contains(cause.kind());
         }
     }
 
@@ -167,8 +172,8 @@ final class Call<T> extends CompletableFuture<T> {
     }
 
     private void pause(MeridianException error, boolean mayPass) {
-        // NO_QUORUM tells the caller more than the timeout of the last attempt.
-        last = last == null || !Errors.isTimeout(error) ? error : last;
+        // NO_QUORUM tells the caller more than the timeout of the last attempt. The refusal of an outdated route tells less.
+        last = last == null || Attempts.isMisrouted(last) || !Errors.isTimeout(error) ? error : last;
         long pause = pauses.after(error);
         long needed = error.kind().equals("ROW_LOCKED") ? pause + LOCKED_LEFT_MIN : pause;
         if (mayPass && needed < plan.left() && !isOver()) {
