@@ -152,7 +152,7 @@ pub(super) struct View {
     committed: bool,
     leader: LeaderId,
     /// Index of the leader's last entry.
-    last: u64,
+    pub(super) last: u64,
     /// The number of entries that each replica lacks. Replicas that have not answered lately are missing.
     pub(super) lag: BTreeMap<u64, u64>,
 }
@@ -172,6 +172,11 @@ fn withdraw(view: &View) -> Result<Step, MembersError> {
 impl View {
     fn index(&self) -> u64 {
         self.at.map_or(0, |at| at.index)
+    }
+
+    /// Index of the last entry that a replica has. `None` if it has not answered lately.
+    pub(super) fn matched(&self, replica: u64) -> Option<u64> {
+        self.lag.get(&replica).map(|lag| self.last - lag)
     }
 
     /// Whether `replica` is no longer a member. It may still lead for a moment.
@@ -345,12 +350,12 @@ impl RunningReplica {
     /// Whether the learners among `voters` are near enough in time. Begins their rounds at the first call.
     fn may_promote(&self, view: &View, voters: &BTreeSet<u64>, promotion: &mut Option<Promotion>) -> bool {
         let present: BTreeSet<u64> = view.membership.voter_ids().collect();
-        let Some(lag) = voters.difference(&present).filter_map(|id| view.lag.get(id)).max() else { return true };
+        let Some(matched) = voters.difference(&present).filter_map(|id| view.matched(*id)).min() else { return true };
 
         let committed = self.log.committed().map_or(0, |at| at.index);
         let now = Instant::now();
         let promotion = promotion.get_or_insert_with(|| Promotion::begin(committed, now));
-        promotion.is_due(view.last - lag, committed, self.server.network.longest_round_trip(), now)
+        promotion.is_due(matched, committed, self.server.network.longest_round_trip(), now)
     }
 
     /// Returns `Ok` if the members should be looked at again after a change, and the error to report otherwise.

@@ -14,6 +14,8 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 const TRANSFER_DEADLINE: Duration = Duration::from_secs(5);
 /// Writes are held for this long at most, besides two round trips.
 const CATCH_UP_MAX: Duration = Duration::from_secs(1);
+/// After writes were held in vain, they are not held again for this long, unless the successor has shown that it is near.
+const HOLD_AGAIN_AFTER: Duration = Duration::from_secs(10);
 
 impl RunningReplica {
     /// See [`Group::transfer`](super::Group::transfer).
@@ -27,8 +29,17 @@ impl RunningReplica {
         self.server.pace.note_reader(to);
         self.wait_until_near(to).await?;
 
+        // Callers try again at once. With a hold for each attempt, a slow follower would stop most writes of the group.
+        let held_in_vain_at = *self.held_in_vain_at.lock();
+        if held_in_vain_at.is_some_and(|at| at.elapsed() < HOLD_AGAIN_AFTER) {
+            self.wait_for_present_entries(to).await?;
+        }
+
         let _writes_wait = self.held_writes.begin();
-        self.wait_for_last_entries(to).await?;
+        if let Err(error) = self.wait_for_last_entries(to).await {
+            *self.held_in_vain_at.lock() = Some(Instant::now());
+            return Err(error);
+        }
         match timeout_at(Instant::now() + TRANSFER_DEADLINE, self.raft.trigger().transfer_leader(to.0)).await {
             Ok(Ok(())) => Ok(()),
             Ok(Err(_stopped)) => Err(MembersError::Stopped),
@@ -51,9 +62,27 @@ impl RunningReplica {
         Ok(())
     }
 
+    /// Waits until `to` has the entries that exist now, while writes go on. Fails if that takes longer than a hold.
+    async fn wait_for_present_entries(&self, to: ReplicaId) -> Result<(), MembersError> {
+        let until = self.end_of_catch_up();
+        let wanted = self.view()?.last;
+
+        while self.view()?.matched(to.0).is_none_or(|matched| matched < wanted) {
+            if Instant::now() >= until {
+                return Err(not_caught_up(to));
+            }
+            sleep(POLL_EVERY).await;
+        }
+        Ok(())
+    }
+
+    fn end_of_catch_up(&self) -> Instant {
+        Instant::now() + CATCH_UP_MAX + 2 * self.server.network.longest_round_trip()
+    }
+
     /// Waits until `to` has all entries. Fails if it gets them too slowly.
     async fn wait_for_last_entries(&self, to: ReplicaId) -> Result<(), MembersError> {
-        let until = Instant::now() + CATCH_UP_MAX + 2 * self.server.network.longest_round_trip();
+        let until = self.end_of_catch_up();
         let mut metrics = self.raft.metrics();
         let first_lag = self.lag_of(to)?;
 

@@ -105,6 +105,8 @@ pub(crate) struct RunningReplica {
     pub(crate) failover: Failover,
     /// Holds new writes before a transfer of the leadership.
     pub(crate) held_writes: Hold,
+    /// When a transfer last failed although it had held the writes.
+    pub(crate) held_in_vain_at: Mutex<Option<Instant>>,
     /// Ends when openraft has dropped the machine.
     released: Mutex<Option<oneshot::Receiver<()>>>,
 }
@@ -208,6 +210,7 @@ impl RunningReplica {
             server,
             failover: Failover::default(),
             held_writes: Hold::default(),
+            held_in_vain_at: Mutex::default(),
             released: Mutex::new(Some(released)),
         }))
     }

@@ -146,6 +146,27 @@ async fn transfer_over_link(bytes_per_s: u64) {
 }
 
 #[tokio::test(start_paused = true)]
+async fn repeated_transfers_to_a_slow_successor_hold_the_writes_only_once() {
+    let (world, [leader, successor, _]) = three(RaftConfig::default()).await;
+    world.network.shape(NodeId(leader), NodeId(successor), Shape { bytes_per_s: 100_000, ..Shape::default() });
+    let old = &world.groups[&leader];
+    for _ in 0..90 {
+        old.write(pair("x", "v".repeat(10_000)), within(500)).await.unwrap();
+    }
+
+    old.transfer(ReplicaId(successor)).await.unwrap_err();
+    for attempt in 0..4 {
+        let write = async {
+            sleep(SECOND / 5).await;
+            old.write(pair("x", attempt), within(100)).await
+        };
+        let (transferred, written) = tokio::join!(biased; old.transfer(ReplicaId(successor)), write);
+        transferred.unwrap_err();
+        written.unwrap();
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_new_replica_behind_a_full_link_votes_only_when_it_can_stand_in_for_another() {
     let (mut world, [leader, stays, _]) = three(RaftConfig::default()).await;
     world.start(4);
