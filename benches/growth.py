@@ -38,14 +38,14 @@ def endpoints(count: int) -> str:
 
 
 @contextmanager
-def new_hosts() -> Iterator[Hosts]:
+def new_hosts(congestion: str) -> Iterator[Hosts]:
     with tempfile.TemporaryDirectory(prefix="growth-") as folder, ExitStack() as stack:
-        yield Hosts(stack, Path(folder))
+        yield Hosts(stack, Path(folder), congestion)
 
 
 def start_load(hosts: Hosts, mbit: int, *flags: str) -> "subprocess.Popen[str]":
     """Writes the rows, and then limits the links. The client is told only of the hosts that exist now."""
-    client = hosts.spawn([str(LOAD_PROGRAM), f"-endpoints={endpoints(len(hosts.inside))}", *flags])
+    client = hosts.spawn([*hosts.at_clients, str(LOAD_PROGRAM), f"-endpoints={endpoints(len(hosts.inside))}", *flags])
     ask(client, "0")
     for host in hosts.inside:
         hosts.limit(host, mbit)
@@ -89,7 +89,7 @@ def form(program: Path) -> None:
 
 
 def grow_meridian(options: argparse.Namespace, load: str) -> Iterator[Stage]:
-    with new_hosts() as hosts:
+    with new_hosts(options.congestion) as hosts:
         for host in range(1, FIRST_NODES + 1):
             hosts.add(host)
             start_node(hosts, options.program, host)
@@ -105,10 +105,10 @@ def grow_meridian(options: argparse.Namespace, load: str) -> Iterator[Stage]:
             yield measure(client, load, added.start - 1, nodes, options.seconds)
 
 
-def measure_etcd(mbit: int, load: str, members: int) -> Stage:
+def measure_etcd(options: argparse.Namespace, load: str, members: int) -> Stage:
     peers = {host: f"http://{address(host)}:{PORT + 1}" for host in range(1, members + 1)}
     cluster = ",".join(f"m{host}={url}" for host, url in peers.items())
-    with new_hosts() as hosts:
+    with new_hosts(options.congestion) as hosts:
         for host, peer in peers.items():
             url = f"http://{address(host)}:{PORT}"
             flags = (
@@ -117,7 +117,7 @@ def measure_etcd(mbit: int, load: str, members: int) -> Stage:
             )
             hosts.add(host)
             hosts.start(host, [str(programs.ETCD), f"--data-dir={hosts.folder}/{host}", *flags.split()])
-        return measure(start_load(hosts, mbit, f"-load={load}", "-etcd"), load, members, members, ETCD_SECONDS)
+        return measure(start_load(hosts, options.mbit, f"-load={load}", "-etcd"), load, members, members, ETCD_SECONDS)
 
 
 def publish(load: str, result: Result) -> None:
@@ -138,6 +138,7 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--nodes", nargs="+", type=int, default=[6, 12, 24], help="the sizes after three nodes")
     parser.add_argument("--seconds", type=int, default=120, help="the time at each size")
     parser.add_argument("--mbit", type=int, default=8, help="the rate of each link")
+    parser.add_argument("--congestion", default="cubic", help="TCP's congestion control, such as bbr")
     parser.add_argument("--publish", action="store_true", help="write the figures of these loads into growth.md")
     options = parser.parse_args()
     sizes = [FIRST_NODES, *options.nodes]
@@ -158,12 +159,13 @@ def main() -> None:
     programs.run("go", "build", "-o", LOAD_PROGRAM, cwd=HERE / "growth")
     setup = (
         f"Meridian {programs.version_of(options.program)} and etcd {programs.version_of(programs.ETCD)}, with links of "
-        f"{options.mbit} Mbit/s, on {len(os.sched_getaffinity(0))} cores ({programs.processor()})."
+        f"{options.mbit} Mbit/s and TCP {options.congestion}, "
+        f"on {len(os.sched_getaffinity(0))} cores ({programs.processor()})."
     )
     results = {}
     for load in options.loads:
         grown = list(grow_meridian(options, load))
-        etcd = [measure_etcd(options.mbit, load, members) for members in (3, 5)]
+        etcd = [measure_etcd(options, load, members) for members in (3, 5)]
         results[load] = Result(setup=setup, meridian=grown, etcd=etcd)
         if options.publish:
             publish(load, results[load])

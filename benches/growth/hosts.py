@@ -1,4 +1,4 @@
-"""Hosts on one machine. Each has a network namespace, and a link of its own to a bridge on which the clients sit."""
+"""Hosts on one machine. Each has a network namespace, and a link of its own to a bridge. So have the clients."""
 
 import ctypes
 import os
@@ -8,6 +8,7 @@ from pathlib import Path
 
 CLONE_NEWNET = 0x40000000
 HOSTS_MAX = 64
+CLIENTS = 253
 BRIDGE = 254
 # No setting of the caller reaches a server.
 ENVIRONMENT = {"PATH": os.environ["PATH"], "NO_COLOR": "1"}
@@ -25,25 +26,33 @@ def batch(command: list[str], lines: list[str]) -> None:
     subprocess.run([*command, "-batch", "-"], input="\n".join([*lines, ""]), text=True, check=True)
 
 
-def interface(name: str, host: int) -> list[str]:
+def interface(name: str, host: int, congestion: str) -> list[str]:
     """The neighbours are permanent, because all namespaces together may learn only 1,024."""
-    others = [*range(1, HOSTS_MAX + 1), BRIDGE]
+    others = [*range(1, HOSTS_MAX + 1), CLIENTS, BRIDGE]
     neighbours = [f"neigh add {address(other)} lladdr {mac(other)} dev {name}" for other in others]
-    # A wire carries single packets. Linux would queue 64 KiB as one, and a full queue would drop all of these for seconds.
+    # A wire carries single packets. Linux would queue 64 KiB as one, which a full queue drops again and again.
     up = f"link set {name} gso_max_segs 1 up"
-    return ["link set lo up", f"addr add {address(host)}/24 dev {name}", up, *neighbours]
+    route = f"route replace {address(0)}/24 dev {name} congctl {congestion}"
+    return ["link set lo up", f"addr add {address(host)}/24 dev {name}", up, route, *neighbours]
 
 
 class Hosts:
-    """Moves this process into a new namespace. `stack` ends all that is started there."""
+    """Moves this process into a new namespace. `stack` ends all that is started there.
 
-    def __init__(self, stack: ExitStack, folder: Path) -> None:
+    All connections use the TCP congestion control `congestion`, whatever the default of the machine is.
+    """
+
+    def __init__(self, stack: ExitStack, folder: Path, congestion: str) -> None:
         if ctypes.CDLL(None).unshare(CLONE_NEWNET):
             raise PermissionError("network namespaces need root")
-        batch(["ip"], [f"link add name hub address {mac(BRIDGE)} type bridge", *interface("hub", BRIDGE)])
+        batch(["ip"], [f"link add name hub address {mac(BRIDGE)} type bridge", *interface("hub", BRIDGE, congestion)])
         self.stack = stack
         self.folder = folder
+        self.congestion = congestion
         self.inside: dict[int, list[str]] = {}
+        # On the bridge itself, a client would take the queue before a node for its own. TCP would then keep only two
+        # packets in it, while the other nodes fill it.
+        self.at_clients = self._connect(CLIENTS)
 
     def spawn(self, words: list[str], log: Path | None = None) -> "subprocess.Popen[str]":
         file = self.stack.enter_context(log.open("w")) if log else None
@@ -54,12 +63,18 @@ class Hosts:
         return process
 
     def add(self, host: int) -> None:
+        self.inside[host] = self._connect(host)
+
+    def _connect(self, host: int) -> list[str]:
+        """Makes a namespace with a link to the bridge. Returns the words that run a command there."""
         holder = self.spawn(["unshare", "--net", "cat"])
         ask(holder, "")
-        self.inside[host] = ["nsenter", f"--target={holder.pid}", "--net"]
+        inside = ["nsenter", f"--target={holder.pid}", "--net"]
+
         peer = f"name eth address {mac(host)} netns {holder.pid}"
         batch(["ip"], [f"link add name port{host} up master hub type veth peer {peer}"])
-        batch([*self.inside[host], "ip"], interface("eth", host))
+        batch([*inside, "ip"], interface("eth", host, self.congestion))
+        return inside
 
     def start(self, host: int, words: list[str]) -> None:
         self.spawn([*self.inside[host], *words], self.folder / f"{host}.log")
