@@ -298,10 +298,14 @@ impl Endpoint {
 
     /// Whether the link is so full that a long request would arrive after its deadline.
     fn is_hopeless(&self, to: NodeId, bytes: usize, deadline: Duration) -> bool {
-        bytes > SHORT_FRAME_BYTES && {
-            let figures = self.link(to).figures_of(LaneId::Normal);
-            figures.time_for(figures.backlog_bytes + bytes as u64) > Some(deadline)
+        if bytes <= SHORT_FRAME_BYTES {
+            return false;
         }
+
+        // A request overtakes the entries that wait for the window. Those of a slow follower can be many seconds long.
+        let link = self.link(to);
+        let ahead = link.under_way_before(LaneId::Normal, link.position(LaneId::Normal));
+        link.figures_of(LaneId::Normal).time_for(ahead + bytes as u64) > Some(deadline)
     }
 
     /// As [`Self::call`], but gives up only when neither the request nor the answer has moved for `patience` and two round

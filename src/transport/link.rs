@@ -381,7 +381,7 @@ mod tests {
         let [a, _] = [A, B].map(|node| {
             let endpoint = Endpoint::new(node, network.port(node));
             network.attach(node, endpoint.clone());
-            for kind in [Kind::MergeState, Kind::RaftVote] {
+            for kind in [Kind::MergeState, Kind::RaftVote, Kind::ClientRequest] {
                 endpoint.register(kind, Arc::new(Recorder::default()));
             }
             endpoint
@@ -436,6 +436,21 @@ mod tests {
             sleep(2 * SECOND).await;
             assert_eq!(a.call(B, Kind::ClientRequest, zeros(50_000), SECOND).await, Err(CallError::QueueFull));
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn entries_that_wait_for_the_window_make_no_request_hopeless() {
+        let (_network, a) = caller(100_000);
+        let link = a.link(B);
+        a.cast(B, Kind::RaftAppend, zeros(600_000)).unwrap();
+
+        let request = async {
+            sleep(2 * SECOND).await;
+            assert!(link.figures().backlog_bytes > 1_000_000);
+            a.call(B, Kind::ClientRequest, zeros(50_000), 6 * SECOND).await
+        };
+        let ((), answer) = tokio::join!(biased; link.room(LaneId::Normal, 1_000_000), request);
+        assert!(answer.is_ok(), "{answer:?}");
     }
 
     #[tokio::test(start_paused = true)]
