@@ -8,7 +8,10 @@
 //! Meanwhile the log only grows. The leader refuses writes when it has grown by `raft.log_bytes_max`.
 
 use crate::Node;
-use meridian_base::key::{PartitionId, SEED_INDEX};
+use meridian_base::{
+    key::{PartitionId, SEED_INDEX},
+    plant::{Bug, planted},
+};
 use meridian_placement::Map;
 
 /// Releases the logs that are no longer needed, and stops the writes to those that have grown too long.
@@ -26,7 +29,9 @@ pub(crate) fn review(node: &Node) {
         is_needed(&map, *log.child, log.map_version, applied)
     });
 
+    // A release that purges the log early has no reason to refuse writes.
     let bytes_max = node.replicas.raft.config().log_bytes_max;
+    let bytes_max = if planted(Bug::ParentLogPurgedEarly) { u64::MAX } else { bytes_max };
     for log in held.iter().filter(|log| log.parent.bytes() - log.bytes_at_split > bytes_max) {
         let parent = map.parent_of(*log.child).and_then(|parent| node.partition(parent.id));
         parent.inspect(|parent| parent.refuse_writes_for(&log.child));
