@@ -31,7 +31,7 @@ impl MemoryUse {
     pub(crate) const fn advice(&self) -> &'static str {
         let noticeable = self.used / 100;
         if self.sessions > self.rows && self.sessions > noticeable {
-            "the replies kept for retries are freed about an hour after their client's last write, or when that client is closed; wait, or raise \
+            "the answers kept for retries are freed about an hour after their client's last write, or when that client is closed; wait, or raise \
              memory.bytes_max"
         } else if self.rows > noticeable {
             "delete rows, add nodes or raise memory.bytes_max"
