@@ -283,12 +283,7 @@ impl RunningReplica {
         loop {
             self.wake_and_confirm(deadline).await;
             let view = self.view()?;
-            let mut next = next_step(&view, self.me.id.0, &nodes);
-            if let Step::SetVoters(voters) = &next
-                && !self.may_promote(&view, voters, &mut promotion)
-            {
-                next = Step::CatchUp(voters.clone());
-            }
+            let mut next = self.await_promotion(next_step(&view, self.me.id.0, &nodes), &view, &mut promotion);
             if next == Step::AwaitSuccessor
                 && awaiting_since.get_or_insert_with(Instant::now).elapsed() >= SUCCESSOR_PATIENCE
             {
@@ -347,15 +342,18 @@ impl RunningReplica {
         }
     }
 
-    /// Whether the learners among `voters` are near enough in time. Begins their rounds at the first call.
-    fn may_promote(&self, view: &View, voters: &BTreeSet<u64>, promotion: &mut Option<Promotion>) -> bool {
+    /// Replaces a step that makes learners vote by a wait, until they are near in time. Begins their rounds at the first call.
+    fn await_promotion(&self, step: Step, view: &View, promotion: &mut Option<Promotion>) -> Step {
+        let Step::SetVoters(voters) = &step else { return step };
         let present: BTreeSet<u64> = view.membership.voter_ids().collect();
-        let Some(matched) = voters.difference(&present).filter_map(|id| view.matched(*id)).min() else { return true };
+        let learners = voters - &present;
+        let Some(matched) = learners.iter().filter_map(|id| view.matched(*id)).min() else { return step };
 
         let committed = self.log.committed().map_or(0, |at| at.index);
         let now = Instant::now();
         let promotion = promotion.get_or_insert_with(|| Promotion::begin(committed, now));
-        promotion.is_due(matched, committed, self.server.network.longest_round_trip(), now)
+        let is_due = promotion.is_due(matched, committed, self.server.network.longest_round_trip(), now);
+        if is_due { step } else { Step::CatchUp(learners) }
     }
 
     /// Returns `Ok` if the members should be looked at again after a change, and the error to report otherwise.
