@@ -7,14 +7,14 @@ use super::{
 };
 use std::{
     collections::BTreeMap,
-    net::{Ipv4Addr, TcpListener},
+    net::{Ipv4Addr, TcpListener, UdpSocket},
 };
 
 /// The range in which free ports are searched. It is below the ports that operating systems assign by themselves.
 /// Otherwise another program could get the port of a node while the node is down.
 const PORTS: std::ops::Range<u16> = 10_240..20_480;
-/// The distance between the ports at which two drills with consecutive process ids begin their search. If two drills
-/// found the same free ports, their nodes would form one cluster.
+/// The distance between the ports at which two drills with consecutive process ids begin their search. So a drill seldom gets the
+/// ports of one that has just ended.
 const SEARCH_DISTANCE: u64 = 64;
 
 /// The network between nodes. Clients do not use it: they connect to each node directly.
@@ -26,6 +26,8 @@ pub enum Network {
         addresses: Vec<String>,
         /// The proxies by (from, to).
         links: BTreeMap<(usize, usize), Proxy>,
+        /// Keeps other drills from the ports of the nodes. See `claim_ports`.
+        claims: Vec<UdpSocket>,
     },
     /// Each node has a network namespace.
     Namespaces(Namespaces),
@@ -38,7 +40,9 @@ impl Network {
     /// # Errors
     /// When there are not enough free ports.
     pub async fn proxies(nodes: usize, place: u64) -> Result<Self, Error> {
-        let addresses: Vec<String> = free_ports(nodes, place)?.iter().map(|port| format!("127.0.0.1:{port}")).collect();
+        let (ports, claims): (Vec<u16>, Vec<UdpSocket>) = claim_ports(nodes, place)?.into_iter().unzip();
+        let addresses: Vec<String> = ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
+
         let mut links = BTreeMap::new();
         for from in 0..nodes {
             for to in (0..nodes).filter(|to| *to != from) {
@@ -46,7 +50,7 @@ impl Network {
                 links.insert((from, to), proxy);
             }
         }
-        Ok(Self::Proxies { addresses, links })
+        Ok(Self::Proxies { addresses, links, claims })
     }
 
     /// The address of a node as `host:port`.
@@ -70,7 +74,7 @@ impl Network {
     /// The arguments that make a node connect to the others through the proxies.
     #[must_use]
     pub fn dial_arguments(&self, index: usize) -> Vec<String> {
-        let Self::Proxies { addresses, links } = self else { return Vec::new() };
+        let Self::Proxies { addresses, links, .. } = self else { return Vec::new() };
         let of_this = links.iter().filter(|((from, _), _)| *from == index);
         of_this
             .flat_map(|((_, to), proxy)| ["--dial".to_owned(), format!("{}={}", addresses[*to], proxy.address())])
@@ -115,15 +119,26 @@ impl Network {
     }
 }
 
-/// Finds ports on which no process listens. The search begins at a port that depends on `place`.
-fn free_ports(count: usize, place: u64) -> Result<Vec<u16>, Error> {
+/// Finds ports on which no process listens, and which no other drill has claimed. The search begins at a port that depends on
+/// `place`.
+///
+/// The TCP port of a killed node is free. If another drill started a node there, this drill would judge the answers of that
+/// cluster. So a drill claims each port by holding the UDP port of the same number.
+fn claim_ports(count: usize, place: u64) -> Result<Vec<(u16, UdpSocket)>, Error> {
     let begin = (place.wrapping_mul(SEARCH_DISTANCE) % u64::from(PORTS.end - PORTS.start)) as u16;
-    let mut held = Vec::new();
+    let mut claimed = Vec::new();
     for offset in 0..PORTS.end - PORTS.start {
         let port = PORTS.start + (begin + offset) % (PORTS.end - PORTS.start);
-        held.extend(TcpListener::bind((Ipv4Addr::LOCALHOST, port)).ok().map(|listener| (port, listener)));
-        if held.len() == count {
-            return Ok(held.into_iter().map(|(port, _)| port).collect());
+        let address = (Ipv4Addr::LOCALHOST, port);
+
+        // The claim comes first, so that this test never takes a port at the moment when its node starts again.
+        if let Ok(claim) = UdpSocket::bind(address)
+            && TcpListener::bind(address).is_ok()
+        {
+            claimed.push((port, claim));
+        }
+        if claimed.len() == count {
+            return Ok(claimed);
         }
     }
     Err(Error::Impossible(format!("there are no {count} free ports between {} and {}", PORTS.start, PORTS.end)))
@@ -134,9 +149,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn processes_with_consecutive_ids_find_different_ports() {
-        let runs: Vec<Vec<u16>> = (6_101..6_104).map(|process| free_ports(9, process).unwrap()).collect();
-        let all: std::collections::BTreeSet<u16> = runs.iter().flatten().copied().collect();
-        assert_eq!(all.len(), 27, "{runs:?}");
+    fn drills_that_begin_at_the_same_place_get_different_ports_although_no_node_listens() {
+        let drills = [(); 3].map(|()| claim_ports(9, 6_101).unwrap());
+        let all: std::collections::BTreeSet<u16> = drills.iter().flatten().map(|(port, _)| *port).collect();
+        assert_eq!(all.len(), 27, "{drills:?}");
     }
 }
