@@ -255,7 +255,7 @@ mod tests {
         let error = |key: &str, certificates: &str| Authority::read(key, certificates).err().unwrap().to_string();
         assert!(error(&one.0.key(), &other.1).contains("does not belong"));
         assert!(error(&one.1, &one.1).contains("not a private key"));
-        assert!(error(&one.0.key(), "").contains("no certificate"));
+        assert!(error(&one.0.key(), "").contains("not a certificate"));
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).unwrap();
         let foreign = CertificateParams::new(["ca".to_owned()]).unwrap().self_signed(&key).unwrap().pem();
         assert!(error(&key.serialize_pem(), &foreign).contains("has not made the CA"));

@@ -172,7 +172,8 @@ final class Call<T> extends CompletableFuture<T> {
     }
 
     private void pause(MeridianException error, boolean mayPass) {
-        // NO_QUORUM tells the caller more than the timeout of the last attempt. The refusal of an outdated route tells less.
+        // NO_QUORUM tells the caller more than the timeout of the last attempt.
+        // The refusal of an outdated route tells less.
         last = last == null || Attempts.isMisrouted(last) || !Errors.isTimeout(error) ? error : last;
         long pause = pauses.after(error);
         long needed = error.kind().equals("ROW_LOCKED") ? pause + LOCKED_LEFT_MIN : pause;
