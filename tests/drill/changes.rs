@@ -64,7 +64,8 @@ async fn start_cluster(ports: &Ports, dir: &TempDir) -> Cluster {
         binary: env!("CARGO_BIN_EXE_meridian").into(),
         beside: None,
     };
-    Cluster::start(&settings, dir.path(), Network::Proxies { addresses, links }, Access::plain()).await.unwrap()
+    let network = Network::Proxies { addresses, links, claims: Vec::new() };
+    Cluster::start(&settings, dir.path(), network, Access::plain()).await.unwrap()
 }
 
 impl Setup {
