@@ -86,15 +86,26 @@ def test_large_puts_wait_for_the_memory_of_senders_that_have_stopped(small, runn
         key = f"put/{program.language}"
         assert program("put", key=key, value="x", repeat=MB, ifAbsent=True)["applied"]
 
-    eventually(lambda: small.metric('meridian_admission_limit{budget="request_bytes"}') < 50 * MB, "memory is scarce")
-    # These fill the third of the budget for which clients above their shares compete.
-    count = int(small.metric('meridian_admission_limit{budget="request_bytes"}')) // 3 // MB + 1
+    def budget():
+        return int(small.metric('meridian_admission_limit{budget="request_bytes"}'))
+
+    def fill():
+        """Clients above their shares compete for a third of the budget. That grows when the node frees memory."""
+        while len(senders) <= budget() // 3 // MB:
+            senders.append(others.enter_context(stopped_client(small, "Put", [MOST_OF_A_PUT], 0)))
+
+    def has_closed_a_sender():
+        fill()
+        return "has stopped in the middle of a request" in (small.folder / "n0.log").read_text()
+
+    eventually(lambda: budget() < 50 * MB, "memory is scarce")
+    senders = []
     with ExitStack() as others:
-        for _ in range(count):
-            others.enter_context(stopped_client(small, "Put", [MOST_OF_A_PUT], 0))
+        fill()
         eventually(lambda: small.metric('meridian_admission_used{budget="request_bytes"}') > 2 * MB, "it holds memory")
+        fill()
         each(running, test)
-        logs(small, "has stopped in the middle of a request")
+        eventually(has_closed_a_sender, "the node closes a connection")
 
 
 def test_a_put_whose_connection_the_node_has_closed_is_applied_once(small, running):
