@@ -2,8 +2,9 @@
 """Takes a real cluster of an old release to this build, back, and up again under load, and checks that it loses nothing.
 
 Three encrypted nodes have users, two of etcd's stores with roles and leases, and a backup. The old program writes rows with a
-token, and two logins write keys at etcd's port. After each stage, every acknowledged write must be there. At the end the feature
-level is raised, all nodes are killed, and the backups of both releases are restored into new clusters.
+token, and two logins write keys at etcd's port. After each stage, every acknowledged write must be there, and the replicas must
+have equal digests while rows expire. At the end the feature level is raised, all nodes are killed, and the backups of both releases
+are restored into new clusters.
 
 Everything runs on loopback, in a folder that is removed unless something fails.
 """
@@ -23,6 +24,7 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import ExitStack
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
@@ -31,6 +33,7 @@ Json = dict[str, Any]
 NODES = 3
 STORES = ("a", "b")
 SEEDED_ROWS = 20_000
+EXPIRING_TTL = timedelta(seconds=5)
 PATIENCE_S = 120
 LEVEL_WITH_VERIFY = 6
 # Each writer must make this many writes after each restart, and ends by itself after the second number.
@@ -156,6 +159,7 @@ def fill(cluster: Cluster) -> None:
     Path("rows.tsv").write_text("".join(f"seed{number:05}\t{number}\n" for number in range(SEEDED_ROWS)))
     cluster.must("keyspace create orders --split-at seed10000,w")
     cluster.must("kv load rows.tsv --keyspace orders")
+    cluster.must("keyspace create expiring --split-at seed10000")
     cluster.must("kv put lasting 1 --ttl 24h --keyspace orders")
     cluster.must("user add shop --write orders --save shop.token")
     for store in STORES:
@@ -262,6 +266,25 @@ def check_stage(stage: str, cluster: Cluster, expected: Expected, load: Load) ->
     print(f"{stage}: all {sum(map(len, acknowledged.values()))} acknowledged writes are there", flush=True)
 
 
+def verify_while_rows_expire(cluster: Cluster) -> None:
+    """Both programs must remove the same rows with each entry, and compute the same digests."""
+    end = (datetime.now(UTC) + EXPIRING_TTL).isoformat()
+    lines = [f"seed{number:05},{number},{end}\n" for number in range(SEEDED_ROWS)]
+    Path("expiring.csv").write_text("key,value,expires\n" + "".join(lines))
+
+    def count() -> int:
+        return int(cluster.must("kv count --keyspace expiring"))
+
+    def are_gone() -> bool:
+        cluster.must("cluster verify")
+        return count() == 0
+
+    cluster.must("kv load expiring.csv --keyspace expiring")
+    require(count() > 0, "the rows have expired before they could be compared")
+    eventually("the rows have expired", are_gone)
+    cluster.must("cluster verify")
+
+
 def roll(cluster: Cluster, program: Path, after_each: Callable[[str], None]) -> None:
     version = subprocess.check_output([program, "version"], text=True).split()[-1]
     for node in range(NODES):
@@ -297,9 +320,9 @@ def upgrade(old: Path, new: Path) -> None:
         def check(stage: str) -> None:
             load.await_progress()
             check_stage(stage, cluster, first, load)
-            # Both programs compute the same digests. Release 0.5 lacks the command.
+            # Release 0.5 lacks the command.
             if level >= LEVEL_WITH_VERIFY:
-                cluster.must("cluster verify")
+                verify_while_rows_expire(cluster)
 
         for program in (new, old, new):
             roll(cluster, program, check)
