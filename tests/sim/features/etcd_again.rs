@@ -5,6 +5,7 @@
 //!
 //! A node with an old map still serves the dropped keyspace, also for requests that are forwarded to it. The real commands wait
 //! for such nodes, and these steps do not. So a reply is judged only if no node had an older keyspace when the put began.
+//! Nor is it judged if only nodes run that have missed the drop. They can be a quorum of the dropped store.
 
 use super::{
     Context,
@@ -76,10 +77,16 @@ pub(super) async fn write(context: Arc<Context>) {
     let store = Store { context: &context, name: STORE };
     let rng = &mut context.stream("a store that is made again");
     let mut seen: Option<(KeyspaceId, i64)> = None;
+    let mut seen_map_version = 0;
     while context.goes_on() {
         pause(rng, 50..400).await;
         let Some(n) = context.any_node(rng) else { continue };
         let Some(keyspace) = newest_at(&context, n) else { continue };
+        let map_version = context.world.map().map_or(0, |map| map.version());
+        if map_version < seen_map_version && seen.is_some_and(|(latest, _)| latest != keyspace) {
+            continue;
+        }
+
         let patience = if rng.random_bool(0.2) { Duration::from_millis(rng.random_range(0..8)) } else { 2 * DEADLINE };
         let is_judged = is_only_one(&context, keyspace);
         let put = pb::PutRequest { key: "k".into(), ..Default::default() };
@@ -88,6 +95,7 @@ pub(super) async fn write(context: Arc<Context>) {
         if newest_at(&context, n) != Some(keyspace) {
             continue;
         }
+        seen_map_version = seen_map_version.max(map_version);
         let Some((keyspace_before, before)) = seen.replace((keyspace, revision)) else { continue };
         if revision <= before {
             if is_judged {
