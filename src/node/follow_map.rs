@@ -13,6 +13,7 @@
 
 pub(super) mod start;
 mod still_needed;
+mod unnamed_parents;
 
 use super::{
     Node, driver_leader,
@@ -174,6 +175,8 @@ async fn prepare_for(
     new: &Map,
     behind_since: &mut Option<Instant>,
 ) -> Result<(), Duration> {
+    unnamed_parents::open(node, old, new).await;
+
     // One list serves both steps. A donor that only the second one found might not be durable.
     let donors = last_copies::missed_merges(node, old, new);
     if !still_needed::can_follow(node, &donors, new) {
@@ -304,14 +307,28 @@ async fn run_replica(
     recovery::rebuild_replica(node, map, partition, replica, config.clone()).await?;
     // A node runs only one replica of a partition. So an earlier one is destroyed first.
     replicas.destroy(id).await;
+    open_partition(node, id, replica, config, map.version()).await?;
+    initialize_if_asked(node, partition, replica).await
+}
+
+/// Opens a replica from its files. Maps before the version `known_from` do not remove it.
+async fn open_partition(
+    node: &Arc<Node>,
+    id: PartitionId,
+    replica: Replica,
+    config: kv::StoreConfig,
+    known_from: u64,
+) -> Result<(), Error> {
+    let replicas = &node.replicas;
     let machine = PartitionMachine::new(kv::Store::new(config), Arc::clone(&replicas.new_children));
     let machine = machine.counted_in(replicas.loaded(id));
     // The log can have more changes than the node may remember.
     machine.watchers().set_history_bytes_max(retention::SHARE_MIN.max(node.admission.memory.history_bytes_max()));
+
     let group = replicas.open(id, replica, machine).await?;
     env::spawn(leaders::watch(Arc::downgrade(node), group.clone()));
-    replicas.add_partition(map.version(), group);
-    initialize_if_asked(node, partition, replica).await
+    replicas.add_partition(known_from, group);
+    Ok(())
 }
 
 /// Whether the replica can only be opened by [`children::open_new`], because the state that it began with is not

@@ -63,7 +63,7 @@ async fn destroy(replicas: &Replicas, id: PartitionId, replica: ReplicaId) -> io
 }
 
 /// Those of the `stored` replicas that no later map can give to a node.
-fn gone(map: &Map, mut stored: Vec<(PartitionId, ReplicaId)>) -> Vec<(PartitionId, ReplicaId)> {
+pub(crate) fn gone(map: &Map, mut stored: Vec<(PartitionId, ReplicaId)>) -> Vec<(PartitionId, ReplicaId)> {
     stored.retain(|(id, replica)| !last_copies::is_in_map(map, *id, *replica));
     let ids = || map.partition_table().values().flat_map(Partition::replicas).map(|known| known.id);
     stored.retain(|(id, replica)| {
