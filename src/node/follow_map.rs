@@ -13,7 +13,7 @@
 
 pub(super) mod start;
 mod still_needed;
-mod unnamed_parents;
+mod stored_parents;
 
 use super::{
     Node, driver_leader,
@@ -175,7 +175,9 @@ async fn prepare_for(
     new: &Map,
     behind_since: &mut Option<Instant>,
 ) -> Result<(), Duration> {
-    unnamed_parents::open(node, old, new).await;
+    if !stored_parents::secure(node, old, new).await {
+        return Err(RETRY_EVERY);
+    }
 
     // One list serves both steps. A donor that only the second one found might not be durable.
     let donors = last_copies::missed_merges(node, old, new);
