@@ -1,4 +1,5 @@
 //! Stores a failed run in a folder below `target/sim`: the plan, the histories, the results of the checks, and a trace.
+//! The trace comes from a second run, so this file also checks that runs repeat.
 
 use crate::{
     plan::Plan,
@@ -38,11 +39,39 @@ pub(crate) fn keep(name: &str, plan: &Plan, outcome: &Outcome) -> io::Result<Pat
 
     let again = run(plan, true);
     fs::write(dir.join("trace.log"), again.trace.join("\n"))?;
-    let has_same_histories = again.results.iter().zip(&outcome.results).all(|(one, other)| one.events == other.events);
-    if again.failures != outcome.failures || !has_same_histories {
+    if let Err(difference) = compare(&answers(outcome), &answers(&again)) {
         println!("{name} does not repeat exactly: the stored histories are those of the failure, and the trace is not");
+        println!("{difference}");
     }
     Ok(dir)
+}
+
+/// Runs a plan twice with a trace, and once without. Returns the number of lines of the trace, or the first difference.
+pub(crate) fn repeat(plan: &Plan) -> Result<usize, String> {
+    let first = run(plan, true);
+
+    // Another thread has other hash keys and addresses, so this detects results that depend on them.
+    let second = std::thread::scope(|scope| scope.spawn(|| run(plan, true)).join().unwrap());
+    compare(&first.trace, &second.trace)?;
+    compare(&answers(&first), &answers(&second))?;
+
+    compare(&answers(&first), &answers(&run(plan, false))).map_err(|why| format!("without a trace: {why}"))?;
+    Ok(first.trace.len())
+}
+
+/// One line for each event of the histories, and for each failure.
+fn answers(outcome: &Outcome) -> Vec<String> {
+    let events = outcome.results.iter().flat_map(|result| &result.events);
+    let events = events.map(|event| serde_json::to_string(event).expect("plain data"));
+    events.chain(outcome.failures.iter().map(|failure| format!("{failure:?}"))).collect()
+}
+
+fn compare(first: &[String], second: &[String]) -> Result<(), String> {
+    let Some(at) = (0..first.len().max(second.len())).find(|at| first.get(*at) != second.get(*at)) else {
+        return Ok(());
+    };
+    let before = first[at.saturating_sub(5)..at].join("\n");
+    Err(format!("line {at}, after\n{before}\nfirst:  {:?}\nsecond: {:?}", first.get(at), second.get(at)))
 }
 
 fn info(plan: &Plan, outcome: &Outcome, result: &WorkloadResult) -> RunInfo {

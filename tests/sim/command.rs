@@ -2,7 +2,7 @@
 //! a plan.
 
 use crate::{
-    artifacts::keep,
+    artifacts::{keep, repeat},
     coverage::Coverage,
     dense, etcd,
     plan::Plan,
@@ -24,7 +24,7 @@ use std::{
 use tokio::time::Instant; // Real time: no runtime is entered here.
 
 /// Names of the commands; anything else is for the test harness.
-const COMMANDS: [&str; 7] = ["run", "stores", "soak", "shrink", "large", "plan", "help"];
+const COMMANDS: [&str; 8] = ["run", "repeat", "stores", "soak", "shrink", "large", "plan", "help"];
 
 /// A soak of at least this many seeds must have covered enough.
 const GATED_SEEDS: u64 = 100;
@@ -49,6 +49,8 @@ struct Cli {
 pub(crate) enum Sim {
     /// Run one seed or one plan, and print what is wrong with it
     Run(Which),
+    /// Run one seed or one plan several times, and print the first difference
+    Repeat(Which),
     /// Run one seed of the scenario of busy etcd stores
     Stores {
         #[arg(long)]
@@ -159,6 +161,10 @@ impl Sim {
             }
             Self::Large { nodes, old_nodes } => run_large(nodes, old_nodes.min(nodes)),
             Self::Stores { seed } => ExitCode::from(u8::from(!run_stores(seed))),
+            Self::Repeat(which) => {
+                let repeated = repeat(&which.plan().1).inspect_err(|difference| println!("{difference}"));
+                ExitCode::from(u8::from(repeated.is_err()))
+            }
             Self::Run(which) => {
                 let (name, plan) = which.plan();
                 let began = Instant::now();

@@ -2,6 +2,7 @@
 //! and the random plans of fixed seeds. These together must also cover enough ([`Coverage::gaps`]).
 
 use crate::{
+    artifacts,
     command::{self, Generator},
     coverage::Coverage,
     damage, dense, ended,
@@ -127,22 +128,9 @@ fn slow(trial: Trial) -> Trial {
     trial.with_ignored_flag(!cfg!(feature = "slow-tests"))
 }
 
-/// Runs a plan in two threads, and compares every line of the traces. Another thread has other hash keys and addresses,
-/// so this detects results that depend on them.
 fn twice(seed: u64) -> Result<(), Failed> {
-    let lines = move |seed| {
-        let outcome = run(&Plan::of(seed), true);
-        let events = outcome.results.iter().flat_map(|result| &result.events);
-        let events = events.map(|event| serde_json::to_string(event).expect("plain data"));
-        outcome.trace.iter().cloned().chain(events).collect::<Vec<String>>()
-    };
-    let (first, second) = (lines(seed), std::thread::spawn(move || lines(seed)).join().unwrap());
-    if let Some(at) = (0..first.len().max(second.len())).find(|at| first.get(*at) != second.get(*at)) {
-        let before = first[at.saturating_sub(5)..at].join("\n");
-        let (first, second) = (first.get(at), second.get(at));
-        return Err(format!("line {at}, after\n{before}\nfirst:  {first:?}\nsecond: {second:?}").into());
-    }
-    assert!(first.len() > LINES_MIN, "the trace has the messages: {}", first.len());
+    let lines = artifacts::repeat(&Plan::of(seed))?;
+    assert!(lines > LINES_MIN, "the trace has the messages: {lines}");
     assert_ne!(Plan::of(seed), Plan::of(seed + 1), "another seed is another plan");
     Ok(())
 }
