@@ -7,7 +7,8 @@
 # they need. They are for this machine's processor, unless --target names others.
 #
 #   --no-wheels   leaves out the packages for pip, npm and cargo
-#   --release     is for both processors, and adds portable wheels, the jar, the chart and the image
+#   --release     is for both processors, and adds portable wheels, the jar, the chart and the image. The program for this
+#                 machine is trained (deploy/train.sh)
 #
 # The programs are built by deploy/static.sh. MERIDIAN_BIN replaces that of this machine, and MERIDIAN_BIN_aarch64 or
 # MERIDIAN_BIN_x86_64 that of another.
@@ -56,6 +57,12 @@ for processor in "$OWN" "${PROCESSORS[@]}"; do
   [[ -z $given || $KINDS != release || -z $(needed_glibc "$given") ]] || die "the image needs a static program, and $given is none"
   programs[$processor]=${given:+$(realpath "$given")}
 done
+
+# Only a program that runs here can be trained.
+declare -A builds
+if [[ $KINDS = release && -z ${programs[$OWN]} ]]; then
+  if "$ROOT/deploy/train.sh" --check; then builds[$OWN]=--trained; else say "warning: the program will not be trained"; fi
+fi
 mkdir -p "${1:-$ROOT/target/packages}"
 OUT=$(cd "${1:-$ROOT/target/packages}" && pwd)
 
@@ -83,7 +90,7 @@ mkdir "$NEW"
 
 STATIC=''
 for processor in "${!programs[@]}"; do
-  [ -n "${programs[$processor]}" ] || programs[$processor]=$(deploy/static.sh "$processor")
+  [ -n "${programs[$processor]}" ] || programs[$processor]=$(deploy/static.sh "${builds[$processor]:-$processor}")
   libc=$(needed_glibc "${programs[$processor]}")
   if [ -z "$libc" ]; then STATIC=yes; else say "the binary for $processor is not static: it needs glibc $libc or newer"; fi
 done
