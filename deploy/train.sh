@@ -34,7 +34,7 @@ merger=$(find_merger)
 folder=$(realpath -m "${CARGO_TARGET_DIR:-target}/training")
 export MERIDIAN_BIN=$folder/dist/meridian
 cluster() { deploy/cluster.sh "$@" --dir "$folder/cluster" >&2; }
-load() { "$MERIDIAN_BIN" --endpoints 127.0.0.1:$PORT --deadline 1m bench "$@" --seconds $LOAD_S >&2; }
+load() { "$MERIDIAN_BIN" --endpoints 127.0.0.1:$PORT --deadline 1m bench "${@:2}" --seconds "$1" >&2; } # SECONDS ARGUMENT...
 
 # The settings must be those of the final build, or its functions would not match the profile.
 CARGO_TARGET_DIR=$folder CARGO_ENCODED_RUSTFLAGS=-Cprofile-generate=$folder/counts \
@@ -48,9 +48,9 @@ rm -rf "$folder/counts"
 trap 'cluster wipe' EXIT
 cluster up --nodes 3 --base-port $PORT
 for client in '' --unary; do
-  for operation in put get scan mixed; do load $operation ${client:+"$client"}; done
-  load put --clients 1 ${client:+"$client"}
-  for level in lease eventual; do load get --consistency $level ${client:+"$client"}; done
+  for operation in put get scan mixed; do load $LOAD_S $operation ${client:+"$client"}; done
+  load $LOAD_S put --clients 1 ${client:+"$client"}
+  for level in lease eventual; do load $LOAD_S get --consistency $level ${client:+"$client"}; done
 done
 
 # A node writes its counts when it ends.
