@@ -201,6 +201,12 @@ pub trait LogEngine: EntrySource + NodeMeta {
     /// When the stored bytes are damaged or cannot be read. The error names the place.
     fn recover(&self) -> io::Result<BTreeMap<(PartitionId, ReplicaId), Recovered>>;
 
+    /// The same for one replica of a running node. Damaged entries do not fail this call, only their reads.
+    ///
+    /// # Errors
+    /// When the log has failed.
+    fn recover_replica(&self, group: PartitionId, replica: ReplicaId) -> io::Result<Recovered>;
+
     /// What the log takes. Visits each replica, but waits for no disk. Records that are not durable yet may be left out.
     fn usage(&self) -> LogUsage;
 

@@ -546,6 +546,14 @@ impl LogEngine for MemoryLog {
         let destroyed = tombstones.keys().map(|key| (key, Recovered::destroyed()));
         Ok(found.filter(|(_, found)| *found != Recovered::default()).chain(destroyed).collect())
     }
+
+    fn recover_replica(&self, group: PartitionId, replica: ReplicaId) -> io::Result<Recovered> {
+        let logs = &self.disk.lock().durable;
+        if logs.tombstones.contains((group, replica)) {
+            return Ok(Recovered::destroyed());
+        }
+        Ok(logs.replicas.get(&(group, replica)).map(Replica::recovered).unwrap_or_default())
+    }
 }
 
 impl NodeMeta for MemoryLog {

@@ -28,6 +28,7 @@ crate::scenarios! {
     the_files_of_all_nodes_are_repaired_and_a_restart_loses_nothing,
     a_transfer_that_meets_damage_has_it_repaired,
     a_replica_that_cannot_open_is_made_again,
+    a_replica_with_bad_memory_and_a_damaged_log_is_made_again,
     without_a_sound_majority_nothing_is_deleted_and_the_operator_chooses,
     with_repairs_off_a_wrong_replica_stops_and_waits_for_an_order,
     a_replica_with_sound_files_is_never_given_up_for_an_empty_one,
@@ -395,6 +396,25 @@ fn checks_wake_no_sleeping_group() {
             sleep(Duration::from_millis(100)).await;
         }
         assert!(diagnose(&world.node(1), &BTreeSet::new()).checks.age_ms.unwrap() < 10_000);
+    });
+}
+
+fn a_replica_with_bad_memory_and_a_damaged_log_is_made_again() {
+    simulate(1, Settings::default(), async |world| {
+        let id = filled(&world, 3).await;
+        let before = members(&world, id);
+
+        // No snapshot covers the entry, so the replica cannot be opened from its files.
+        let hits_partition = |seed| {
+            world.disk(2).remove_bit_rot();
+            world.disk(2).inject_bit_rot(seed).is_some_and(|place| place.contains(&format!(" of {id} ")))
+        };
+        assert!((0..100).any(hits_partition));
+        assert!(change_row(&world, 2, KEYSPACE, &"2".into(), false));
+
+        sleep(ONE_ROUND).await;
+        assert_whole(&world).await;
+        assert_eq!(replaced(&world, id, &before), [2]);
     });
 }
 

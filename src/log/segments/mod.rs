@@ -240,6 +240,10 @@ impl LogEngine for SegmentLog {
         self.push_and_wait(Job::Recover)
     }
 
+    fn recover_replica(&self, group: PartitionId, replica: ReplicaId) -> io::Result<Recovered> {
+        Ok(self.recover()?.remove(&(group, replica)).unwrap_or_default())
+    }
+
     fn usage(&self) -> LogUsage {
         self.catalog.lock().usage()
     }

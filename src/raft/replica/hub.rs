@@ -273,9 +273,9 @@ impl RaftHub {
     /// all replicas of the node and blocks until the running sync has ended, so it is for rare cases.
     ///
     /// # Errors
-    /// When the stored bytes are damaged or cannot be read.
+    /// When the log has failed.
     pub fn recover(&self, group: PartitionId, replica: ReplicaId) -> io::Result<Recovered> {
-        Ok(self.storage.engine.recover()?.remove(&(group, replica)).unwrap_or_default())
+        self.storage.engine.recover_replica(group, replica)
     }
 
     /// Delivers the messages for a replica to `queue` from now on. Returns false if the group already has a running

@@ -54,6 +54,7 @@ fn a_flipped_bit_is_named_and_repaired_wherever_it_is() {
 
         let what = scrub(&log).unwrap_or_else(|| panic!("{path:?} at {offset}")).what;
         assert!(what.contains(&format!("{}: damaged at offset", path.display())), "{what}");
+        assert_eq!(log.recover_replica(A.0, A.1).unwrap().entries, 0..ENTRIES);
         let purged = repair(&log);
         assert!(scrub(&log).is_none());
         drop(log);
