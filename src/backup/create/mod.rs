@@ -80,7 +80,8 @@ pub(crate) fn create_without<'a>(
         }
         let mut obstacle = String::new();
         for _ in 0..ATTEMPTS_MAX {
-            let Start { manifest, is_interrupted, is_first, expected } = Start::find(cluster, target, options).await?;
+            let Start { manifest, is_interrupted, is_first, latest_ms, expected } =
+                Start::find(cluster, target, options).await?;
             let pace = Pace::new(options.rate);
             let mut backup = Backup {
                 cluster,
@@ -91,6 +92,7 @@ pub(crate) fn create_without<'a>(
                 pace,
                 manifest,
                 is_first,
+                latest_ms,
                 expected,
                 absent: Vec::new(),
                 rows_left: BTreeMap::new(),
@@ -130,6 +132,8 @@ struct Backup<'a> {
     manifest: Manifest,
     /// As [`Start::is_first`].
     is_first: bool,
+    /// As [`Start::latest_ms`].
+    latest_ms: u64,
     /// As [`Start::expected`].
     expected: BTreeSet<String>,
     /// The rows that the cluster lacked during the last pass.
@@ -241,10 +245,13 @@ impl Backup<'_> {
         let is_touched = |lineage: &Lineage| lineage.has_recovered() || !lineage.stale.is_empty();
         let lacks_rows =
             !(self.view.holes().is_empty() && self.absent.is_empty() && self.manifest.missing().is_empty());
-        if !lacks_rows && !self.manifest.content.lineages.iter().any(is_touched) {
+        let has_time_gone_back = now.time_ms < self.latest_ms;
+        if !lacks_rows && !has_time_gone_back && !self.manifest.content.lineages.iter().any(is_touched) {
             return Ok(now);
         }
+
         // A recovery sets versions back. No file of changes from before it may lead to this moment, or begin there.
+        // And after a clock was ahead, a restore would prefer the older backup with the later time.
         let timeline = Timeline::read(self.target).await?;
         let moments = timeline.series.complete.iter().map(Summary::moment).chain(timeline.followed_until());
         Ok(moments.fold(now, |now, old| now.joined(Moment { time_ms: old.time_ms + 1, ..old })))

@@ -20,6 +20,8 @@ pub(super) struct Start {
     pub(super) is_interrupted: bool,
     /// Whether the target has no backup yet.
     pub(super) is_first: bool,
+    /// The latest time of a backup in the target.
+    pub(super) latest_ms: u64,
     /// The keyspaces that the last backup has, or should have.
     pub(super) expected: BTreeSet<String>,
 }
@@ -66,15 +68,16 @@ impl Start {
             }))
         };
         let is_first = last.is_none();
+        let latest_ms = series.complete.iter().map(|backup| backup.time_ms).max().unwrap_or(0);
         let interrupted = series.incomplete.last().filter(|id| last.is_none_or(|last| last.id < **id));
         let interrupted = usable(interrupted.map(|id| progress_path(id))).await?;
         if let Some(manifest) = interrupted.filter(|old| old.summary.full == old.summary.id || may_build_on(old)) {
-            return Ok(Self { manifest, is_interrupted: true, is_first, expected });
+            return Ok(Self { manifest, is_interrupted: true, is_first, latest_ms, expected });
         }
         let manifest = match usable(last.map(|last| manifest_path(&last.id))).await?.filter(may_build_on) {
             Some(base) => Manifest { summary: Summary { full: base.summary.full.clone(), ..new }, ..base },
             None => Manifest { summary: new, ..Manifest::default() },
         };
-        Ok(Self { manifest, is_interrupted: false, is_first, expected })
+        Ok(Self { manifest, is_interrupted: false, is_first, latest_ms, expected })
     }
 }

@@ -1,5 +1,6 @@
 //! Nodes and partitions that fail, move and change, by themselves or by an operator's command.
 
+mod backup_times;
 mod balance;
 mod dropped;
 mod ended;
