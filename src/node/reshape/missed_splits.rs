@@ -28,8 +28,12 @@ const NEIGHBOURS_MAX: usize = 256;
 
 /// When to call [`waits_for_parent`] and [`was_skipped`] again. `None` if no child waits.
 pub(crate) fn due(node: &Node, map: &Map) -> Option<Instant> {
+    // The child of a pending split waits, too. If its entry were dropped, its wait would begin again at each look, and never end.
+    let is_wanted = |id: PartitionId| {
+        let child = map.partition(id).cloned().or_else(|| map.parent_of(id)?.child());
+        child.is_some_and(|child| child.replica_on(node.id()).is_some())
+    };
     let mut waiting = node.replicas.awaited_parents.lock();
-    let is_wanted = |id: PartitionId| map.partition(id).is_some_and(|child| child.replica_on(node.id()).is_some());
     waiting.retain(|id, _| is_wanted(*id) && node.partition(*id).is_none());
 
     let lacks_child =
