@@ -139,6 +139,7 @@ pub use upkeep::read_holds::{hold as hold_for_read, release as release_for_read}
 pub use upkeep::retention::{close as close_time, hold as hold_history};
 pub use verify::{
     command::{Verified, verify_cluster},
+    files::secure_files,
     rebuild::being_rebuilt,
 };
 

@@ -1,8 +1,8 @@
 //! The method `Admin.RecoverCluster`: lets the cluster continue from the only node that is left.
 //!
-//! The node checks that all others are silent, and describes what it has. If the operator accepts the loss, the node stops
-//! within its process, rewrites its data directory ([`meridian_node::stopped`]), and starts again. The operator's command
-//! repeats its request until then, and gets the result.
+//! The node checks that all others are silent, and describes what it has. If the operator accepts the loss, the node repairs
+//! its files, stops within its process, rewrites its data directory ([`meridian_node::stopped`]), and starts again. The
+//! operator's command repeats its request until then, and gets the result.
 
 use super::{Process, admin::restores, process::open_storage, stopped::gap_names};
 use futures_util::future::join_all;
@@ -26,6 +26,7 @@ use meridian_proto::v1;
 use std::{
     collections::{BTreeMap, BTreeSet},
     path::Path,
+    sync::Arc,
     time::Duration,
 };
 use tokio::time::{Instant, sleep};
@@ -60,12 +61,13 @@ impl Process {
                     ..done
                 });
             }
+            if self.recovery_asked.borrow().is_some() {
+                return Ok(v1::RecoverClusterReply::default());
+            }
             // Told once: the next request tries again.
             self.recovery.lock().take().transpose()?;
         }
-        self.check_alone(node, &map)
-            .await
-            .map_err(|why| Error::new(Reason::NodeNeeded, why).outcome(Outcome::NotApplied))?;
+        self.check_alone(node, &map).await.map_err(refusal)?;
         let (mut rows, mut gaps) = (BTreeMap::new(), Vec::new());
         for partition in map.partition_table().values().filter(|partition| partition.keyspace != DRIVER_KEYSPACE) {
             let here = [partition.id].into_iter().chain(partition.split.iter().map(|split| split.child));
@@ -79,6 +81,24 @@ impl Process {
         }
         let restore_commands = restore_commands(&map, &gaps, node.now_ms());
         Ok(v1::RecoverClusterReply { restore_commands, ..describe(&map, node.id(), &rows, &gaps) })
+    }
+
+    /// Repairs the files from which the recovery will read the rows. If it returns false, the node must not stop, and the
+    /// operator is told why.
+    pub(super) async fn prepare_recovery(&self) -> bool {
+        let _takes_requests = self.recovery_asked.subscribe();
+        let prepared = async {
+            let node = Arc::clone(self.running()?.responder.node());
+            self.scope.run(node::secure_files(Arc::clone(&node))).await?;
+            // Reading all files takes long enough for another node to come back.
+            self.check_alone(&node, &node.routing().map()).await.map_err(refusal)
+        };
+        let Err(error) = prepared.await else { return true };
+
+        tracing::error!("the cluster was not recovered: {}", error.message);
+        *self.recovery.lock() = Some(Err(error));
+        self.recovery_asked.send_replace(None);
+        false
     }
 
     /// Checks that no other node runs, and that the cluster cannot go on without them.
@@ -121,6 +141,10 @@ impl Process {
         }
         Ok(())
     }
+}
+
+fn refusal(why: String) -> Error {
+    Error::new(Reason::NodeNeeded, why).outcome(Outcome::NotApplied)
 }
 
 fn others(map: &Map, survivor: NodeId) -> impl Iterator<Item = &placement::Node> {

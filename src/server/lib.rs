@@ -326,6 +326,10 @@ impl ServerHandle {
     #[inline(never)]
     pub fn continue_alone(self) -> BoxFuture<'static, Result<Self, StartError>> {
         Box::pin(async move {
+            if !self.process.prepare_recovery().await {
+                return Ok(self);
+            }
+
             let config = NodeConfig { listen: self.address, http: self.http, ..self.process.config.clone() };
             let revision_jump = self.process.recovery_asked.borrow().and_then(|asked| asked.revision_jump);
             self.stop().await;

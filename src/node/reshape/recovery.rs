@@ -10,6 +10,7 @@
 //! 3. That node builds the new replica from the old one ([`rebuild_replica`]).
 //!
 //! Invariants:
+//! * the old replica stops only when its files have its state, because its memory may have the last copy;
 //! * the old replica has stopped before its state is read, and is removed only after the new one is durable. A node
 //!   that stops in between continues where it was;
 //! * the new replica owns exactly the keys that the map says, whatever splits and merges the old one has seen;
@@ -22,12 +23,12 @@ use super::{
 };
 use crate::{
     Node,
-    damage::stopped::reason_of,
+    damage::stopped::{FILES_UNUSABLE, reason_of},
     machines::{NewChild, PartitionMachine},
 };
 use meridian_base::{
     error::{Error, Outcome, Reason},
-    key::{Replica, ReplicaId},
+    key::{PartitionId, Replica, ReplicaId},
     points::{self, Point},
 };
 use meridian_kv as kv;
@@ -36,8 +37,12 @@ use meridian_placement::{
     recovery::{BeginEmpty, Survivor},
 };
 use meridian_raft::{self as raft, LogPosition, Machine as _};
-use std::{io, sync::Arc};
+use std::{io, sync::Arc, time::Duration};
 use tokio::time::{Instant, timeout, timeout_at};
+
+/// Most time that one attempt waits for a snapshot of the old replica. The node follows no map meanwhile. The snapshot
+/// continues afterwards, and a later attempt finds it.
+const REPAIR_WAIT: Duration = Duration::from_secs(5);
 
 /// Continues a partition from the replica that was chosen, and waits until it has a leader. Entries that only other
 /// replicas had are lost.
@@ -125,8 +130,14 @@ pub(crate) async fn rebuild_replica(
         return Ok(());
     }
 
+    let first_damaged = secure_state(node, id).await?;
     if let Some(running) = replicas.remove(id) {
         replicas.shut_down(running.group()).await.inspect_err(|_| replicas.put_back(&running)).map_err(io)?;
+    }
+    if let Some((entry, mut found)) = first_damaged.zip(replicas.recovered(id, from)) {
+        tracing::warn!(partition = %id, %from, entry, "the recovery leaves out a damaged entry and all later ones");
+        found.entries.end = found.entries.end.min(entry);
+        replicas.set_recovered(id, from, found);
     }
     points::pass(Point::RecoveryStopped, id).await;
 
@@ -144,6 +155,16 @@ pub(crate) async fn rebuild_replica(
         replicas.forget_recovered(id, from);
     }
     Ok(())
+}
+
+/// Repairs the files of the old replica from its memory, if it runs. Returns the first entry that stays damaged.
+async fn secure_state(node: &Node, id: PartitionId) -> Result<Option<u64>, Error> {
+    let Some(old) = node.replicas.any(id).filter(|old| !old.is_stopping()) else { return Ok(None) };
+
+    // The replica keeps its rows meanwhile, so it must not count as damaged.
+    old.secure_state(Instant::now() + REPAIR_WAIT).await.map_err(|error| {
+        Error::new(FILES_UNUSABLE, format!("its recovery waits for sound files; do not restart the node: {error}"))
+    })
 }
 
 /// The rows from which a partition continues. Afterwards the old replica `from` is either kept, or no other replica needs it.
@@ -222,7 +243,7 @@ async fn seed(
 mod tests {
     use super::*;
     use crate::testing::{Disk, PATIENCE, founder, put};
-    use meridian_base::{feature::Level, key::PartitionId};
+    use meridian_base::feature::Level;
     use meridian_log::{LogEngine as _, Recovered};
 
     impl Disk {

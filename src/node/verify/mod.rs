@@ -17,7 +17,7 @@
 pub(crate) mod command;
 mod compare;
 mod digests;
-mod files;
+pub(crate) mod files;
 pub(crate) mod rebuild;
 pub(crate) mod report;
 mod scrub;

@@ -10,7 +10,7 @@ use crate::{
     parts::Node,
 };
 use bytes::Bytes;
-use meridian_base::key::PartitionId;
+use meridian_base::key::{DRIVER, PartitionId};
 use meridian_env as env;
 use meridian_log::{LogCursor, is_damage};
 use meridian_raft::AnyGroup;
@@ -39,6 +39,18 @@ pub(super) async fn run(node: Weak<Node>) {
         let Some(this) = node.upgrade().filter(|this| !this.is_stopping()) else { return };
         began = Instant::now();
         while Pass::begin(&this).run().await.is_none() {}
+    }
+}
+
+/// Reads all files now, and notes their damage.
+pub(super) async fn files_now(node: &Node) {
+    let mut pass = Pass { is_hurried: true, ..Pass::begin(node) };
+    pass.small_files();
+    pass.log().await;
+
+    let partitions = node.partitions().into_iter().map(|here| here.group().id());
+    for id in partitions.chain([DRIVER]) {
+        pass.snapshot(id).await;
     }
 }
 

@@ -4,10 +4,12 @@ use super::Group;
 use crate::{
     Machine,
     replica::{purge::SNAPSHOT_DEADLINE, running::RunningReplica},
+    storage::{replay::PIECE_BYTES, stored::read_entries},
     types::codec,
 };
 use meridian_base::key::{PartitionId, Replica};
-use meridian_log::{Record, snapshots::CHUNK_BYTES};
+use meridian_env as env;
+use meridian_log::{Record, is_damage, snapshots::CHUNK_BYTES};
 use std::{
     io,
     sync::{Arc, atomic::Ordering},
@@ -107,6 +109,43 @@ impl AnyGroup {
             self.replace_snapshot().await;
         }
         self.0.purge_to(self.0.purged_and_snapshot().1).await;
+    }
+
+    /// Makes sure that the files have the state that is in memory: reads them, and replaces damaged ones by a snapshot.
+    /// Returns the first entry that is damaged and not applied, if there is one. No snapshot can replace that entry.
+    ///
+    /// # Errors
+    /// When a file cannot be read, and no snapshot has replaced it before `deadline`.
+    pub async fn secure_state(&self, deadline: Instant) -> io::Result<Option<u64>> {
+        match self.read_files().await {
+            Err(error) if is_damage(&error) && self.0.cell.applied_index().applied() > 0 => {
+                let _index = self.0.take_snapshot(deadline).await;
+                self.read_files().await
+            }
+            read => read,
+        }
+    }
+
+    /// Reads the snapshot and the entries after it. Returns the first damaged entry, if that is not applied.
+    async fn read_files(&self) -> io::Result<Option<u64>> {
+        let mut offset = 0;
+        while env::blocking(|| self.scrub_snapshot(&mut offset))? {}
+
+        let stored = self.0.log.indexes();
+        let applied = self.0.cell.applied_index().applied();
+        let mut next = stored.start.max(self.0.snapshots.stored_index() + 1);
+        while next < stored.end {
+            // An error names no index, so the entries that are not applied are read one by one.
+            let end = stored.end.min(next.max(applied) + 1);
+            match read_entries(&*self.0.hub.storage.engine, (self.id(), self.0.me.id), next..end, PIECE_BYTES).await {
+                // They were purged or truncated meanwhile.
+                Ok(entries) if entries.is_empty() => break,
+                Ok(entries) => next += entries.len() as u64,
+                Err(error) if is_damage(&error) && next > applied => return Ok(Some(next)),
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(None)
     }
 }
 

@@ -297,6 +297,12 @@ impl Log {
         Some(entry) <= synced || Some(entry) <= self.0.contents.lock().purged
     }
 
+    /// The indexes of the entries that are not purged.
+    pub(crate) fn indexes(&self) -> Range<u64> {
+        let contents = self.0.contents.lock();
+        contents.first().zip(contents.last()).map_or(0..0, |(first, last)| first..last.index + 1)
+    }
+
     /// Position of the last entry; `None` if the log never had one.
     pub(crate) fn last(&self) -> Option<LogId> {
         self.0.contents.lock().last()

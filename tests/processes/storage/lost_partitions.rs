@@ -2,9 +2,10 @@
 
 use super::{
     backups::{json, ok},
-    damage::{IN_SNAPSHOT, assert_whole, filled, flip_in, place_of, until_doctor_says, verify},
+    damage::{IN_LOG, IN_SNAPSHOT, assert_whole, filled, flip_in, place_of, until_doctor_says, verify},
     fleet::{Fleet, PATIENCE},
     host::{page, run, shows},
+    rescue::replicated,
 };
 use crate::processes::{advice::command_in, membership::identity::ids};
 use std::fs;
@@ -74,6 +75,21 @@ async fn a_damaged_placement_driver_is_recovered_from_its_sound_replica() {
     fleet.start_all();
     fleet.is_rid_of("replica_damaged").await;
     assert_eq!(ok(&fleet, "kv get k --raw"), "v");
+}
+
+#[tokio::test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
+async fn a_cluster_continues_from_a_survivor_whose_files_are_damaged() {
+    let mut fleet = filled(&[]).await;
+    replicated(&fleet).await;
+    fleet.kill(0..2);
+    flip_in(IN_SNAPSHOT, &fleet.data(2).join("snapshots")).await;
+    flip_in(IN_LOG, &fleet.data(2).join("log")).await;
+
+    ok(&fleet, "cluster recover --accept-data-loss");
+
+    assert_eq!(ok(&fleet, "kv get a --raw"), IN_SNAPSHOT);
+    assert_eq!(ok(&fleet, "kv get c --raw"), IN_LOG);
 }
 
 /// Kills the node with the only replica of the first partition of `rows`, and begins its partitions empty.

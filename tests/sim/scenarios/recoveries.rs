@@ -2,19 +2,21 @@
 //! meanwhile.
 
 use crate::{
-    client::{DEADLINE, Level, Writer, get},
+    client::{DEADLINE, Level, Writer, ask, get},
     world::{Settings, World, eventually, simulate},
 };
 use meridian_base::key::{Layout, NodeId, PartitionId};
-use meridian_log::memory::Lose;
+use meridian_log::{memory::Lose, snapshots::SnapshotStore as _};
 use meridian_node::{recover_partition, survey_partition};
 use meridian_placement::{Partition, Phase, SplitPoints};
+use meridian_proto::{op::Op, v1};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 crate::scenarios! {
     a_partition_is_recovered_even_if_the_survivor_crashes_meanwhile,
     a_partition_is_recovered_that_lost_its_quorum_before_its_group_started,
+    a_survivor_with_damaged_files_keeps_the_rows_in_its_memory,
 }
 
 const SEEDS: u64 = 8;
@@ -156,4 +158,65 @@ fn a_partition_is_recovered_that_lost_its_quorum_before_its_group_started() {
             assert!(get(&world, 1, "rows", key, &Level::Linearizable, DEADLINE).await.unwrap().found, "{key}");
         }
     });
+}
+
+fn a_survivor_with_damaged_files_keeps_the_rows_in_its_memory() {
+    #[derive(Clone, Copy)]
+    enum Damaged {
+        Snapshot,
+        AppliedEntry,
+        UnappliedEntry,
+    }
+
+    for damaged in [Damaged::Snapshot, Damaged::AppliedEntry, Damaged::UnappliedEntry] {
+        simulate(1, Settings::default(), async |world| {
+            world.form(5).await;
+            world.create_keyspace(1, "rows", Layout::Ordered, SplitPoints::Even(1)).await;
+            let mut writer = Writer::open(&world, "writer").await;
+            for row in 0..ROWS {
+                writer.put("rows", &format!("{row:02}"), "kept").await;
+            }
+            world.until_stable().await;
+
+            let id = world.partition_of("rows");
+            let survivor = world.leader_of(id).unwrap();
+            let members = world.map().unwrap().partition(id).unwrap().members.clone();
+            for lost in members.iter().filter(|member| member.node.0 != survivor) {
+                world.crash(lost.node.0, Lose::All).await;
+            }
+
+            // This entry finds no quorum.
+            let put = v1::PutRequest { keyspace: "rows".into(), key: "late".into(), ..Default::default() };
+            ask(&world, survivor, Op::Put(put), Duration::from_millis(200)).await.unwrap_err();
+            let group = world.node(survivor).partition(id).unwrap().group().clone();
+            let applied = group.applied().index;
+            assert!(group.last_log().index > applied);
+
+            match damaged {
+                Damaged::Snapshot => {
+                    world.on(survivor, group.snapshot_now(Instant::now() + DEADLINE)).await.unwrap();
+                    assert_eq!(world.snapshots(survivor).list().unwrap().len(), 1);
+                    world.snapshots(survivor).inject_bit_rot(1).unwrap();
+                }
+                Damaged::AppliedEntry => damage_entry(&world, survivor, id, applied),
+                Damaged::UnappliedEntry => damage_entry(&world, survivor, id, applied + 1),
+            }
+
+            recover(&world, id).await;
+            eventually("the recovery ends", || match world.map().unwrap().partition(id).unwrap().phase {
+                Phase::Active => Ok(()),
+                phase => Err(format!("{phase:?}")),
+            })
+            .await;
+            has_all(&world, survivor).await.unwrap();
+        });
+    }
+}
+
+fn damage_entry(world: &World, n: u64, id: PartitionId, index: u64) {
+    let hits = |seed| {
+        world.disk(n).remove_bit_rot();
+        world.disk(n).inject_bit_rot(seed).unwrap().starts_with(&format!("entry {index} of {id} "))
+    };
+    assert!((0..10_000).any(hits));
 }
