@@ -1,8 +1,11 @@
 //! The system fails file operations of one or two of three nodes.
 
 use super::{
-    damage::{IN_LOG, assert_whole, filled, place_of, until_doctor_says, verify},
+    backups::ok,
+    damage::{IN_LOG, IN_SNAPSHOT, assert_whole, filled, flip_in, place_of, until_doctor_says, verify},
     fleet::{Fleet, PATIENCE, eventually, refused},
+    host::run,
+    rescue::replicated,
 };
 use meridian::client::Client;
 use rustix::io::Errno;
@@ -145,6 +148,24 @@ async fn a_start_that_cannot_read_its_log_offers_a_replacement_only_for_damage()
 
     disks.start_ended();
     assert_whole(&disks.fleet).await;
+}
+
+#[tokio::test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
+async fn a_survivor_that_cannot_repair_its_files_keeps_running_and_recovers_later() {
+    let mut disks = FailingDisks::start().await;
+    replicated(&disks.fleet).await;
+    disks.fleet.kill(1..3);
+    disks.fail("open", Errno::ACCESS, ".unfinished");
+    flip_in(IN_SNAPSHOT, &disks.fleet.data(0).join("snapshots")).await;
+
+    let said = run(&disks.fleet, "cluster recover --accept-data-loss").unwrap_err();
+    assert!(said.contains("do not restart it"), "{said}");
+
+    // Only the memory has this row now.
+    disks.end_errors();
+    ok(&disks.fleet, "cluster recover --accept-data-loss");
+    assert_eq!(ok(&disks.fleet, "kv get a --raw"), IN_SNAPSHOT);
 }
 
 /// Each operation, the end of the names of its files, and whether its failure ends the node.
