@@ -1,24 +1,13 @@
 //! Writes damaged files again from memory. That needs no other node, so it also works if the files of all nodes are damaged.
 
-use super::scrub;
 use crate::{damage::incidents::Place, parts::Node};
-use futures_util::future::BoxFuture;
-use meridian_base::{
-    error::{Error, Outcome, Reason},
-    key::PartitionId,
-};
+use meridian_base::key::PartitionId;
 use meridian_env as env;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
-use tokio::{
-    task::JoinHandle,
-    time::{Instant, timeout_at},
-};
+use tokio::task::JoinHandle;
 
 /// Pause after an attempt. It can fail on a full disk, or while the child of a split still needs the log.
 const ATTEMPT_PAUSE: Duration = Duration::from_secs(1);
-/// Most attempts of [`secure_files`], and most time for all of them.
-const ATTEMPTS_MAX: u32 = 30;
-const SECURE_WITHIN: Duration = Duration::from_secs(1_200);
 
 /// Brings the incidents up to date with what the log and the snapshots know of their damage.
 pub(super) fn note_damage(node: &Node) {
@@ -60,39 +49,7 @@ impl Repairs {
     }
 }
 
-/// Reads all files of a node that is about to stop, and repairs them. Its memory may have the last copy of its rows.
-///
-/// # Errors
-/// When a file stays damaged. The node should keep running then.
-pub fn secure_files(node: Arc<Node>) -> BoxFuture<'static, Result<(), Error>> {
-    Box::pin(async move {
-        if node.lost_files().is_some() {
-            return Ok(());
-        }
-        scrub::files_now(&node).await;
-
-        let deadline = Instant::now() + SECURE_WITHIN;
-        for _ in 0..ATTEMPTS_MAX {
-            note_damage(&node);
-            let mut places = node.damage.incidents.lock().places();
-            places.retain(|place| !matches!(place, Place::Replica(..)));
-            if places.is_empty() {
-                return Ok(());
-            }
-            if timeout_at(deadline, attempt(Arc::clone(&node), places)).await.is_err() {
-                break;
-            }
-        }
-
-        let message = format!(
-            "{} has a damaged file that it could not write again, so do not restart it; `meridian cluster doctor` names the file",
-            node.id()
-        );
-        Err(Error::new(Reason::Corrupt, message).outcome(Outcome::NotApplied))
-    })
-}
-
-async fn attempt(node: Arc<Node>, places: Vec<Place>) {
+pub(super) async fn attempt(node: Arc<Node>, places: Vec<Place>) {
     for place in places {
         match (&place, &node.disk) {
             (Place::Log, _) => repair_log(&node).await,

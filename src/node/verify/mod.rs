@@ -7,17 +7,19 @@
 //! | a replica differs from a majority | `compare`, with `digests` and `verdict` | it stops; `rebuild` has it made again from the others |
 //! | a replica cannot be opened | `follow_map` | `rebuild` |
 //!
-//! `report` tells other nodes and the metrics, and `command` serves `meridian cluster verify`.
+//! `report` tells other nodes and the metrics, and `command` serves `meridian cluster verify`. `before_stop` prepares a
+//! recovery of the cluster.
 //!
 //! Invariants:
 //! * no check writes a log entry or sends a Raft message, so sleeping groups stay asleep;
 //! * each repair reads from a source that has a check of its own: a snapshot adds up its rows, and a start verifies its files;
 //! * a node that has lost files repairs nothing, because its memory may have the only copy of rows.
 
+pub(crate) mod before_stop;
 pub(crate) mod command;
 mod compare;
 mod digests;
-pub(crate) mod files;
+mod files;
 pub(crate) mod rebuild;
 pub(crate) mod report;
 mod scrub;
