@@ -7,7 +7,7 @@ use super::{
     forwarding::Call,
     relay::{Ask, Outlets},
     replica::{Replica, not_open, store_of},
-    service::Etcd,
+    service::{Etcd, fault_after_retries},
 };
 use futures_util::{
     StreamExt as _, TryStreamExt as _,
@@ -45,7 +45,7 @@ impl Etcd {
     /// When no replica answers, or the store lacks keys.
     pub async fn export(self: Arc<Self>, deadline: Instant) -> Result<Pieces, Fault> {
         self.wait_until_whole(deadline).await?;
-        self.insist(&Call::nothing(), deadline).await??;
+        self.insist(&Call::nothing(), deadline).await.map_err(fault_after_retries)??;
         if let Some(replica) = self.own_replica() {
             return Ok(self.export_here(replica));
         }

@@ -179,7 +179,7 @@ impl Etcd {
     /// The reply to a call, as a message of gRPC with its prefix.
     pub async fn answer(&self, call: &Call, reach: &Reach, deadline: Instant) -> Result<Bytes, Fault> {
         self.wait_until_whole(deadline).await?;
-        let (reply, _) = self.insist(call, deadline).await??;
+        let (reply, _) = self.insist(call, deadline).await.map_err(fault_after_retries)??;
         match call.request {
             Request::Members => {
                 let members = Box::pin(self.members.list(&self.node, &self.name, call, reach)).await;
@@ -476,6 +476,15 @@ impl Etcd {
                 timeout_at(deadline.min(Instant::now() + PAUSES.1), node.routing().newer_than(map.version())).await;
             Ok(())
         })
+    }
+}
+
+/// What a client of etcd is told when [`Etcd::insist`] has given up.
+pub(super) fn fault_after_retries(error: Error) -> Fault {
+    match error.kind() {
+        // These were retried until the deadline. Clients recognize a timeout only by etcd's text.
+        ErrorKind::Unreachable | ErrorKind::KeyspaceUnknown => Fault::TIMED_OUT,
+        _ => error.into(),
     }
 }
 

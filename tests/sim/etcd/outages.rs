@@ -1,7 +1,7 @@
 //! What the clients of a store see at a node without a replica, while members of the store are silent or slow.
 
 use crate::{
-    faults::{Way, absences::Updates},
+    faults::{Way, absences::Updates, slow::Slowness},
     features::{etcd::DEADLINE, etcd_calls::Anybody},
     world::{PATIENCE, Settings, World, eventually, simulate},
 };
@@ -30,6 +30,7 @@ crate::scenarios! {
     a_lease_says_how_long_it_lasts_after_an_outage,
     a_list_that_is_given_up_frees_its_room_at_once,
     sorted_ranges_pay_for_the_keys_that_they_read,
+    the_first_call_of_a_store_times_out_with_the_text_of_etcd,
 }
 
 const STORE: &str = "_etcd.a";
@@ -243,5 +244,28 @@ fn a_watch_that_requires_a_leader_opens_during_an_election() {
         let mut replies = open(store.members[1..].iter().copied().find(campaigns).unwrap()).await.unwrap();
         assert!(timeout(2 * DEADLINE, replies.next()).await.is_err(), "the stream stays open");
         assert_eq!(open(store.members[0]).await.err(), Some(Fault::NO_LEADER));
+    });
+}
+
+/// The first read of a store has three steps: it is refused, the node writes the first entry, and it is sent again.
+fn the_first_call_of_a_store_times_out_with_the_text_of_etcd() {
+    simulate(1, Settings::default(), async |world| {
+        world.form(4).await;
+        Slowness { round_trip_ms: 100, bytes_per_s: 12_500_000, sync_ms: 2 }.install(&world);
+        let read = candidates(b"k").encode_to_vec();
+
+        let mut answers = Vec::new();
+        for timeout_ms in [50, 150, 250, 350, 450, 2_000] {
+            let name = format!("_etcd.s{timeout_ms}");
+            world.create_keyspace(1, &name, Layout::Ordered, SplitPoints::Even(1)).await;
+            sleep(DEADLINE).await;
+            let outsider = (1..=4).find(|n| world.node(*n).partition(world.partition_of(&name)).is_none()).unwrap();
+            let etcd = world.life(outsider).unwrap().responder.etcd().store(&name);
+            let deadline = Instant::now() + Duration::from_millis(timeout_ms);
+            answers.push(world.on(outsider, etcd.call(Method::Range, read.clone().into(), deadline)).await.map(drop));
+        }
+
+        assert_eq!(answers.pop(), Some(Ok(())));
+        assert_eq!(answers, vec![Err(Fault::TIMED_OUT); 5]);
     });
 }

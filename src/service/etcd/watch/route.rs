@@ -11,7 +11,7 @@ use crate::etcd::{
     forwarding::Call,
     relay::{self, Ask, CheckedRequest, OpenWatch, Outlets},
     replica::{Replica, members_of, not_open, store_of},
-    service::Etcd,
+    service::{Etcd, fault_after_retries},
 };
 use futures_util::{
     StreamExt as _, TryStreamExt as _,
@@ -58,7 +58,7 @@ impl Etcd {
         deadline: Instant,
     ) -> Result<Replies, Fault> {
         self.wait_until_whole(deadline).await?;
-        self.insist(&Call::nothing(), deadline).await??;
+        self.insist(&Call::nothing(), deadline).await.map_err(fault_after_retries)??;
         let (store, etcd) = (store_of(&self.node, &self.name).ok_or_else(not_open)?, Arc::clone(&self));
         let check = move |request: pb::WatchRequest| {
             let is_denied = matches!(&request.request_union, Some(RequestUnion::CreateRequest(create)) if !may_read(&keys_of(create)));
