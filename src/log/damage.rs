@@ -22,7 +22,7 @@ pub struct LogDamage {
     /// The file and the offset, for people.
     pub what: String,
     /// The replicas whose entries are hit, each with the index at which a read has failed. The damage stays until they purge
-    /// these entries.
+    /// these entries, or write them again.
     pub unreadable: BTreeMap<(PartitionId, ReplicaId), u64>,
 }
 

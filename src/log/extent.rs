@@ -29,6 +29,10 @@ impl Extent {
         const NONE: Range<u64> = 0..0;
         match record {
             Record::Append { first, entries } => self.append(*first, entries.len() as u64).map(|()| NONE),
+            Record::Rewrite { first, entries } => {
+                let is_live = self.live.contains(first) && entries.len() as u64 <= self.live.end - first;
+                if is_live { Ok(NONE) } else { Err(refused(format!("entries at {first} are not all live"))) }
+            }
             Record::Truncate { from } => {
                 let from = (*from).max(self.live.start);
                 let removed = from..self.live.end.max(from);

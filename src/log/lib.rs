@@ -95,6 +95,13 @@ pub enum Record {
         /// Encoded entries.
         entries: Vec<EntryBytes>,
     },
+    /// Writes live entries again, because their stored bytes may be damaged. It is stored like a copy that the compaction makes.
+    Rewrite {
+        /// Index of the first entry.
+        first: u64,
+        /// Encoded entries, equal to those that were appended.
+        entries: Vec<EntryBytes>,
+    },
     /// Replaces the vote.
     Vote(Bytes),
     /// Removes the entries from `from` on.

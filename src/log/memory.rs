@@ -78,6 +78,12 @@ impl Replica {
                     self.bytes += entry.count() as u64;
                 }
             }
+            Record::Rewrite { first, entries } => {
+                for (index, entry) in (*first..).zip(entries) {
+                    assert_eq!(self.entry(index), Some(&entry.joined()), "a rewrite changes no entry");
+                    self.damaged.take_if(|damaged| *damaged == index);
+                }
+            }
             Record::Vote(vote) => self.values.vote = Some(vote.clone()),
             Record::Purge { upto, marker } => {
                 self.values.purged = Some((*upto, marker.clone()));

@@ -64,8 +64,9 @@ impl Catalog {
         {
             self.removals.insert(key, count - 1);
         }
-        // If the damaged entries are not among the removed ones, the next read finds them again.
-        if let Some((_, damage)) = self.damage.as_mut().filter(|_| record.removes_entries()) {
+        // If the damaged entries are not among the replaced ones, the next read finds them again.
+        let replaces_entries = record.removes_entries() || matches!(record, Record::Rewrite { .. });
+        if let Some((_, damage)) = self.damage.as_mut().filter(|_| replaces_entries) {
             damage.unreadable.remove(&key);
         }
         if *record == Record::Tombstone {

@@ -154,7 +154,7 @@ pub(super) enum Change<'a> {
 
 pub(super) fn put_record(frame: &mut Vec<u8>, key: ReplicaKey, record: &Record) {
     match record {
-        Record::Append { first, entries } => {
+        Record::Append { first, entries } | Record::Rewrite { first, entries } => {
             put_append(frame, key, *first, entries.iter().map(|entry| [&*entry.head, &*entry.body]))
         }
         Record::Vote(vote) => put_vote(frame, key, vote),

@@ -234,7 +234,8 @@ impl ReplicaIndex {
         match record {
             Record::Vote(vote) => self.values.vote = Some(small(vote)),
             Record::Purge { upto, marker } => self.values.purged = Some((*upto, small(marker))),
-            Record::Append { .. } | Record::Truncate { .. } | Record::Committed(_) | Record::Tombstone => {}
+            Record::Append { .. } | Record::Rewrite { .. } => {}
+            Record::Truncate { .. } | Record::Committed(_) | Record::Tombstone => {}
         }
         Ok(())
     }

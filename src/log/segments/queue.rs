@@ -74,7 +74,9 @@ impl Job {
     fn bytes(&self) -> usize {
         let payload = match self {
             Self::Record { record, .. } => match record {
-                Record::Append { entries, .. } => entries.iter().map(|entry| entry.count() + JOB_BYTES).sum(),
+                Record::Append { entries, .. } | Record::Rewrite { entries, .. } => {
+                    entries.iter().map(|entry| entry.count() + JOB_BYTES).sum()
+                }
                 Record::Vote(bytes) | Record::Committed(bytes) | Record::Purge { marker: bytes, .. } => bytes.len(),
                 Record::Truncate { .. } | Record::Tombstone => 0,
             },

@@ -73,6 +73,42 @@ fn a_flipped_bit_is_named_and_repaired_wherever_it_is() {
 }
 
 #[test]
+fn damaged_entries_are_written_again_in_pieces_and_none_is_lost() {
+    let rewrite = |first, count| {
+        let Record::Append { entries, .. } = append(first, count) else { unreachable!() };
+        Record::Rewrite { first, entries }
+    };
+    let dir = tempfile::tempdir().unwrap();
+    let log = filled(dir.path(), TINY);
+    let expected = contents(&log);
+    for (first, count) in [(ENTRIES - 1, 2), (ENTRIES, 1)] {
+        put(&log, B, rewrite(first, count)).unwrap_err();
+    }
+
+    // All entries of B are in one record.
+    let record = log.catalog.lock().read(B, 0..ENTRIES, usize::MAX).runs[0].record;
+    let path = scan::path_of(&dir.path().join("log"), record.at.segment);
+    fs::File::options().write(true).open(path).unwrap().write_all_at(b"?", record.end() - 1).unwrap();
+    assert!(scrub(&log).is_some());
+
+    let until = Instant::now() + Duration::from_secs(30);
+    let mut pieces = vec![(0, 2), (4, 2), (2, 2)];
+    while let Some(damage) = log.damage() {
+        assert!(Instant::now() < until, "{damage:?}");
+        log.repair();
+        if damage.unreadable.contains_key(&B) {
+            let (first, count) = pieces.pop().unwrap();
+            put(&log, B, rewrite(first, count)).unwrap();
+        }
+        thread::sleep(Duration::from_millis(1));
+    }
+    assert_eq!(pieces, []);
+
+    drop(log);
+    assert_eq!(contents(&open(dir.path())), expected);
+}
+
+#[test]
 fn segments_that_are_recycled_during_a_scrub_are_no_damage() {
     let dir = tempfile::tempdir().unwrap();
     let log = filled(dir.path(), SegmentOptions { tick_every: Duration::from_millis(1), ..TINY });

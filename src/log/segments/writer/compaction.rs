@@ -19,7 +19,7 @@
 //! So copying all live entries once frees at least as many bytes, or half as many at rest.
 //!
 //! A damaged segment is repaired in the same way: it is copied and removed, after all older ones. Each record is verified before
-//! it is copied. A damaged one holds its segment until its replica has taken a snapshot and purged it.
+//! it is copied. A damaged one holds its segment until its replica has purged it, or has written it again.
 //!
 //! Writes wait for this work, so each sync does a bounded part of it: see [`Budget`] and [`SEGMENTS_FREED_MAX`]. A plan looks
 //! only at the first run of each stretch of the index.

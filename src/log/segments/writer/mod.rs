@@ -311,7 +311,7 @@ impl Writer {
         self.catalog.lock().admit(key, record)?;
         match record {
             Record::Committed(hint) => drop(self.hints.insert(key, hint.clone())),
-            Record::Append { first, entries } => {
+            Record::Append { first, entries } | Record::Rewrite { first, entries } => {
                 self.put_append(key, *first, entries.iter().map(|entry| [&*entry.head, &*entry.body]));
             }
             _ => frame::put_record(&mut self.frame, key, record),
