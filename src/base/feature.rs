@@ -14,7 +14,7 @@
 //! | 5 | a third connection between two nodes, for urgent frames; append requests that ask for no lease, and hints in their answers; a follower's vote in its request for a read index; backups, incomplete keyspaces and the last recovery in the map; a node may take the address of another; an increment with a TTL; the zones of leaders; for etcd's API: imports, tickets of locks, the revisions of dropped stores, roles of one store, common names and revoked names |
 //! | 6 | append requests that ask for the length of a lease (sent earlier to nodes that know this level); scans with an offset or a delimiter; frames with many scans, counts or steps of transactions |
 //! | 7 | a partition without a replica begins empty, and stays closed until its restore; small jumps of etcd's revisions; snapshots of etcd's API from another node |
-//! | 8 | a step that prepares and commits at the anchor of a transaction; waiting transactions go before new ones; entries that state their quota of upkeep |
+//! | 8 | a step that prepares and commits at the anchor of a transaction; waiting transactions go before new ones; entries that state their quota of upkeep; a recovery from an old copy |
 //!
 //! How to add a format that older releases cannot read:
 //!
@@ -54,6 +54,8 @@ impl Level {
     pub const EIGHTH: Self = Self(8);
     /// From this level on, a log entry states how many expired rows it removes.
     pub const UPKEEP_QUOTAS: Self = Self::EIGHTH;
+    /// From this level on, a partition can be recovered from the old copy on a node that has no replica of it.
+    pub const OLD_COPIES: Self = Self::EIGHTH;
     /// The highest level that this release knows. It knows all levels below, too.
     pub const LATEST: Self = Self::EIGHTH;
 

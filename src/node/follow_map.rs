@@ -45,6 +45,7 @@ use meridian_transport::{
 };
 use std::{
     collections::{BTreeSet, VecDeque},
+    io,
     sync::{Arc, Weak},
     time::Duration,
 };
@@ -180,7 +181,7 @@ async fn prepare_for(
     }
 
     // One list serves both steps. A donor that only the second one found might not be durable.
-    let donors = last_copies::missed_merges(node, old, new);
+    let donors = last_copies::removed_donors(node, old, new);
     if !still_needed::can_follow(node, &donors, new) {
         if behind_since.get_or_insert_with(Instant::now).elapsed() > children::durable_deadline(node) {
             still_needed::leave_unwritten_children(node, new);
@@ -191,8 +192,8 @@ async fn prepare_for(
     *behind_since = None;
     still_needed::end_report(node);
 
-    last_copies::keep_merged(node, donors, old, new).await.map_err(|error| {
-        tracing::error!(%error, "a replica that a merge removes could not be kept; until that works, the new map is not applied");
+    last_copies::keep_removed(node, donors, old, new).await.map_err(|error| {
+        tracing::error!(%error, "a replica that the map removes could not be kept; until that works, the new map is not applied");
         RETRY_EVERY
     })
 }
@@ -307,7 +308,8 @@ async fn run_replica(
     };
     points::pass(Point::ReplicaOpening, id).await;
     recovery::rebuild_replica(node, map, partition, replica, config.clone()).await?;
-    // A node runs only one replica of a partition. So an earlier one is destroyed first.
+    // A node runs only one replica of a partition. So an earlier one is stopped or destroyed first.
+    stop_if_kept(replicas, id).await.map_err(|error| Error::new(reason_of(&error), error.to_string()))?;
     replicas.destroy(id).await;
     open_partition(node, id, replica, config, map.version()).await?;
     initialize_if_asked(node, partition, replica).await
@@ -390,6 +392,19 @@ pub(super) async fn open_driver(node: &Arc<Node>, replica: Replica) -> Result<Gr
     Ok(group)
 }
 
+/// Stops the running replica of a partition if it is [kept](last_copies), and leaves its files. Returns whether it is kept.
+async fn stop_if_kept(replicas: &Replicas, id: PartitionId) -> io::Result<bool> {
+    let running = replicas.partition(id);
+    let Some(here) = running.filter(|here| last_copies::is_kept(replicas, (id, here.group().replica().id))) else {
+        return Ok(false);
+    };
+
+    tracing::info!(partition = %id, "the map no longer has this replica; its files stay while a recovery may need them");
+    replicas.remove(id);
+    replicas.shut_down(here.group()).await.inspect_err(|_| replicas.put_back(&here))?;
+    Ok(true)
+}
+
 /// Destroys the replicas that a map of this version does not give to this node any more.
 async fn destroy_unwanted(node: &Node, wanted: &BTreeSet<PartitionId>, version: u64) {
     invariant!(node.saved_map.version() >= version, "a replica is destroyed only by a durable map");
@@ -397,13 +412,13 @@ async fn destroy_unwanted(node: &Node, wanted: &BTreeSet<PartitionId>, version: 
         if wanted.contains(&here.id) || version < here.known_from || planted(Bug::ReplacedReplicaKept) {
             continue;
         }
-        if last_copies::is_kept(&node.replicas, (here.id, here.group().replica().id)) {
-            node.replicas.remove(here.id);
-            if let Err(error) = node.replicas.shut_down(here.group()).await {
+        match stop_if_kept(&node.replicas, here.id).await {
+            Ok(false) => {}
+            Ok(true) => continue,
+            Err(error) => {
                 tracing::error!(partition = %here.id, %error, "a kept replica was not stopped");
-                node.replicas.put_back(&here);
+                continue;
             }
-            continue;
         }
 
         tracing::info!(partition = %here.id, "the map no longer gives this node a replica; it is destroyed");

@@ -138,7 +138,7 @@ pub use upkeep::news::{tell_leases_ended, wait_for_quota_use};
 pub use upkeep::read_holds::{hold as hold_for_read, release as release_for_read};
 pub use upkeep::retention::{close as close_time, hold as hold_history};
 pub use verify::{
-    before_stop::secure_files,
+    before_stop::{check_has_files, secure_files},
     command::{Verified, verify_cluster},
     rebuild::being_rebuilt,
 };

@@ -10,7 +10,8 @@
 //!    it, as every group does. The planner adds the missing members.
 //!
 //! If [no replica is left](is_all_lost), the new replica counts as its own survivor, and [begins empty](BeginEmpty). The same change
-//! of the map closes the partition until its rows are restored.
+//! of the map closes the partition until its rows are restored. If another node has an old copy of the rows, the survivor is an empty
+//! replica on that node instead, whose recovery takes the rows from the copy.
 //!
 //! The driver's state keeps a record of each recovery ([`Recovery`]).
 //!
@@ -156,17 +157,27 @@ impl BeginEmpty {
         let term = 2 * map.version() * TERM_GAP;
         let Epoch { bounds, members } = partition.epoch;
         let last_index = members.saturating_add(UNKNOWN_ENTRIES_MAX);
-        Self { partition: partition.id.0, bounds, members, node: node.0, last_index, term, wall_ms, revision: None }
+        Self {
+            partition: partition.id.0,
+            bounds,
+            members,
+            node: node.0,
+            last_index,
+            term,
+            wall_ms,
+            revision: None,
+            has_old_copy: false,
+        }
     }
 
     pub(super) const fn epoch(&self) -> Epoch {
         Epoch { bounds: self.bounds, members: self.members }
     }
 
-    pub(super) const fn as_recovery(&self, fresh: ReplicaId) -> RecoverPartition {
+    pub(super) const fn as_recovery(&self, survivor: ReplicaId) -> RecoverPartition {
         let Self { last_index, term, wall_ms, .. } = *self;
         let partition = PartitionId(self.partition);
-        RecoverPartition { partition, epoch: self.epoch(), survivor: fresh, last_term: term, last_index, term, wall_ms }
+        RecoverPartition { partition, epoch: self.epoch(), survivor, last_term: term, last_index, term, wall_ms }
     }
 }
 
@@ -310,6 +321,9 @@ impl Recovery {
 
         let (what, result) = if survivor == fresh {
             (format!("it begins empty on {node}, as {fresh}"), "done: only a backup has its earlier rows".to_owned())
+        } else if *last_index == asked.epoch.members.saturating_add(UNKNOWN_ENTRIES_MAX) {
+            let what = format!("it is recovered from an old copy on {node}, as {fresh}");
+            (what, format!("done: all writes since {node} last had its rows are lost"))
         } else {
             (
                 format!("it is recovered without a quorum, from {survivor} on {node} alone, as {fresh}"),

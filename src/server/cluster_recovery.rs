@@ -68,6 +68,8 @@ impl Process {
             self.recovery.lock().take().transpose()?;
         }
         self.check_alone(node, &map).await.map_err(refusal)?;
+        node::check_has_files(node)?;
+
         let (mut rows, mut gaps) = (BTreeMap::new(), Vec::new());
         for partition in map.partition_table().values().filter(|partition| partition.keyspace != DRIVER_KEYSPACE) {
             let here = [partition.id].into_iter().chain(partition.split.iter().map(|split| split.child));

@@ -24,17 +24,19 @@ const DRIVER_DEADLINE: Duration = Duration::from_secs(3);
 
 /// Whether this node can follow the map `new`. It is going to keep the files of the replicas in `kept`.
 pub(super) fn can_follow(node: &Node, kept: &[Donor], new: &Map) -> bool {
-    let is_read_later = |here: &Partition| {
-        let replica = here.group().replica().id;
-        let phase = new.partition(here.id).map(|partition| partition.phase);
-        matches!(phase, Some(Phase::Recovering(from, _)) if from == replica)
-            || kept.iter().any(|donor| donor.key() == (here.id, replica))
+    let can_stop = |removed: &Arc<Partition>| {
+        let replica = removed.group().replica().id;
+        let phase = new.partition(removed.id).map(|partition| partition.phase);
+        if matches!(phase, Some(Phase::Recovering(from, _)) if from == replica) {
+            // The recovery itself waits for the children.
+            return removed.group().is_durable();
+        }
+
+        let is_kept = kept.iter().any(|donor| donor.key() == (removed.id, replica));
+        (!is_kept || removed.group().is_durable()) && !has_unwritten_child(node, removed, new)
     };
 
-    let running = node.partitions();
-    running.iter().filter(|here| !stays(here, new)).all(|removed| {
-        if is_read_later(removed) { removed.group().is_durable() } else { !has_unwritten_child(node, removed, new) }
-    })
+    node.partitions().iter().filter(|here| !stays(here, new)).all(can_stop)
 }
 
 /// Whether a replica goes on running under this map.

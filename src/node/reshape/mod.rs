@@ -5,6 +5,7 @@ pub(crate) mod held_logs;
 pub(crate) mod last_copies;
 pub(crate) mod merge;
 pub(crate) mod missed_splits;
+mod old_copies;
 pub(crate) mod recovery;
 pub(crate) mod split;
 pub(crate) mod stuck;

@@ -4,7 +4,8 @@
 //!
 //! 1. [`survey_partition`](super::survey::survey_partition) asks the nodes that hold a replica and those of the placement driver what they hold, and
 //!    which nodes they are in contact with. If the partition may still have a quorum, it is left alone. Otherwise
-//!    [`placement::recovery`] chooses the replica with the latest log.
+//!    [`placement::recovery`] chooses the replica with the latest log. If none has rows, the other nodes are asked for an
+//!    [old copy](super::old_copies).
 //! 2. [`recover_partition`] ends a pending split or merge, and sends this choice to the placement driver. The next map gives the
 //!    node of that replica a new one, as the only member.
 //! 3. That node builds the new replica from the old one ([`rebuild_replica`]).
@@ -23,12 +24,12 @@ use super::{
 };
 use crate::{
     Node,
-    damage::stopped::{FILES_UNUSABLE, reason_of},
+    damage::stopped::reason_of,
     machines::{NewChild, PartitionMachine},
 };
 use meridian_base::{
     error::{Error, Outcome, Reason},
-    key::{PartitionId, Replica, ReplicaId},
+    key::{Replica, ReplicaId},
     points::{self, Point},
 };
 use meridian_kv as kv;
@@ -37,12 +38,8 @@ use meridian_placement::{
     recovery::{BeginEmpty, Survivor},
 };
 use meridian_raft::{self as raft, LogPosition, Machine as _};
-use std::{io, sync::Arc, time::Duration};
+use std::{io, sync::Arc};
 use tokio::time::{Instant, timeout, timeout_at};
-
-/// Most time that one attempt waits for a snapshot of the old replica. The node follows no map meanwhile. The snapshot
-/// continues afterwards, and a later attempt finds it.
-const REPAIR_WAIT: Duration = Duration::from_secs(5);
 
 /// Continues a partition from the replica that was chosen, and waits until it has a leader. Entries that only other
 /// replicas had are lost.
@@ -58,10 +55,11 @@ pub async fn recover_partition(node: &Node, survey: &Survey, deadline: Instant) 
     points::pass(Point::RecoveryPrepared, partition.id).await;
 
     let command = match *choice {
-        RecoverySource::Empty(host) => {
+        RecoverySource::Empty(host) | RecoverySource::OldCopy(host) => {
             let map = node.routing.map();
             let now_ms = node.now_ms();
             let mut asked = BeginEmpty::new(&map, partition, host, now_ms);
+            asked.has_old_copy = matches!(choice, RecoverySource::OldCopy(_));
             if map.is_for_etcd(partition.keyspace) {
                 let noted = map.noted_revision(partition.keyspace);
                 asked.revision = Some(meridian_kv::etcd_revision_after_copy(noted.cast_signed(), now_ms, now_ms));
@@ -130,14 +128,9 @@ pub(crate) async fn rebuild_replica(
         return Ok(());
     }
 
-    let first_damaged = secure_state(node, id).await?;
+    last_copies::secure_sources(node, map, partition).await?;
     if let Some(running) = replicas.remove(id) {
         replicas.shut_down(running.group()).await.inspect_err(|_| replicas.put_back(&running)).map_err(io)?;
-    }
-    if let Some((entry, mut found)) = first_damaged.zip(replicas.recovered(id, from)) {
-        tracing::warn!(partition = %id, %from, entry, "the recovery leaves out a damaged entry and all later ones");
-        found.entries.end = found.entries.end.min(entry);
-        replicas.set_recovered(id, from, found);
     }
     points::pass(Point::RecoveryStopped, id).await;
 
@@ -155,16 +148,6 @@ pub(crate) async fn rebuild_replica(
         replicas.forget_recovered(id, from);
     }
     Ok(())
-}
-
-/// Repairs the files of the old replica from its memory, if it runs. Returns the first entry that stays damaged.
-async fn secure_state(node: &Node, id: PartitionId) -> Result<Option<u64>, Error> {
-    let Some(old) = node.replicas.any(id).filter(|old| !old.is_stopping()) else { return Ok(None) };
-
-    // The replica keeps its rows meanwhile, so it must not count as damaged.
-    old.secure_state(Instant::now() + REPAIR_WAIT).await.map_err(|error| {
-        Error::new(FILES_UNUSABLE, format!("its recovery waits for sound files; do not restart the node: {error}"))
-    })
 }
 
 /// The rows from which a partition continues. Afterwards the old replica `from` is either kept, or no other replica needs it.
@@ -243,7 +226,7 @@ async fn seed(
 mod tests {
     use super::*;
     use crate::testing::{Disk, PATIENCE, founder, put};
-    use meridian_base::feature::Level;
+    use meridian_base::{feature::Level, key::PartitionId};
     use meridian_log::{LogEngine as _, Recovered};
 
     impl Disk {

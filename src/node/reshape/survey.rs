@@ -1,9 +1,13 @@
 //! The first step of a [recovery](super::recovery): finds out what is left of a partition. It changes nothing.
 //!
 //! A question ([`Kind::Survey`]) is the id of the partition (u64). [`OTHER_OWNER`] can follow, which releases before 0.8 ignore.
+//! From feature level 8 on, so can [`old_copies::QUESTION`].
 
-use super::last_copies;
-use crate::{Node, Partition, health};
+use super::{
+    last_copies,
+    old_copies::{self, Holding},
+};
+use crate::{Node, Partition, health, verify::before_stop::SAVE_FROM_MEMORY};
 use bytes::{Buf as _, Bytes};
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use meridian_base::{
@@ -31,7 +35,7 @@ use std::{
 const OTHER_OWNER: u8 = 1;
 
 /// Most time for the answer of one node to a survey.
-const SURVEY_DEADLINE: Duration = Duration::from_millis(1_000);
+pub(super) const SURVEY_DEADLINE: Duration = Duration::from_millis(1_000);
 
 /// Answers what this node knows about a partition that may have lost its quorum.
 pub(crate) struct SurveyService(pub(crate) Weak<Node>);
@@ -42,7 +46,13 @@ impl Service for SurveyService {
         // In a task of its own: reading the state waits for entries that are being applied, and would delay other
         // frames.
         let question = Question { id: PartitionId(id), is_for_other_owner: body.first() == Some(&OTHER_OWNER) };
-        env::spawn(async move { reply.send(survey_here(&node, question).encode()) });
+        env::spawn(async move {
+            if body.first() == Some(&old_copies::QUESTION) {
+                reply.send(Holding::here(&node, question.id).encode());
+            } else {
+                reply.send(survey_here(&node, question).encode());
+            }
+        });
     }
 }
 
@@ -70,6 +80,8 @@ pub struct Survey {
 pub enum RecoverySource {
     /// That of a replica.
     Survivor(Survivor),
+    /// The old copy on this node, which has no replica of the partition.
+    OldCopy(NodeId),
     /// No rows, on this node.
     Empty(NodeId),
 }
@@ -80,7 +92,7 @@ impl RecoverySource {
     pub const fn node(&self) -> NodeId {
         match self {
             Self::Survivor(chosen) => chosen.survivor.node,
-            Self::Empty(node) => *node,
+            Self::OldCopy(node) | Self::Empty(node) => *node,
         }
     }
 }
@@ -100,6 +112,8 @@ fn survey_here(node: &Node, Question { id, is_for_other_owner }: Question) -> Su
     let running = |id| node.partition(id).filter(|here| !here.group().is_stopping());
     let donor = || known.as_ref().and_then(|owner| last_copies::find(node, &map, owner, &owner.span.start));
     let held = match running(id) {
+        // Such a node can build no replica. If it were chosen, the map would remove the replicas that still have files.
+        _ if node.lost_files().is_some() => None,
         _ if is_for_other_owner => donor().and_then(|donor| running(donor.key().0)).map(|here| describe(&here)),
         Some(here) if last_copies::is_empty(&here) => match donor() {
             Some(donor) => Some(describe(&here).with_rows_of_ancestor(donor.last_index)),
@@ -220,20 +234,62 @@ pub async fn survey_partition(node: &Node, id: PartitionId, from: Option<NodeId>
         return Err(Error::new(Reason::NoQuorum, message).outcome(Outcome::NotApplied));
     }
 
-    let choice = match node_for_empty(node, &map, &partition, &replies).filter(|_| from.is_none()) {
-        Some(host) => {
+    let choice = choose(node, &map, (&partition, settling.is_empty()), &replies, from).await?;
+    Ok(Survey { partition, settling, replies, choice })
+}
+
+/// Chooses the first state of a partition. `is_settled` says that the map has it without a pending change.
+async fn choose(
+    node: &Node,
+    map: &Map,
+    (partition, is_settled): (&placement::Partition, bool),
+    replies: &BTreeMap<NodeId, SurveyReply>,
+    from: Option<NodeId>,
+) -> Result<RecoverySource, Error> {
+    check_not_only_in_memory(node, map, partition, replies, from)?;
+
+    if let Some(host) = node_for_empty(node, map, partition, replies) {
+        if let Some(host) = old_copies::find_host(node, map, partition, from).await? {
+            return Ok(RecoverySource::OldCopy(host));
+        }
+        if from.is_none() {
+            let id = partition.id;
             let what =
                 format!("no replica of {id} is left; start one of its nodes if you can, because beginning it empty");
             node.feature_level().require(BeginEmpty::LEVEL, &what)?;
-            RecoverySource::Empty(host)
+            return Ok(RecoverySource::Empty(host));
         }
-        None => {
-            let mut unsound = unsound(node, &map, &partition, from);
-            unsound.extend(stranded(&partition, settling.is_empty(), &replies));
-            RecoverySource::Survivor(choose_survivor(&partition, &replies, from, &unsound)?)
-        }
-    };
-    Ok(Survey { partition, settling, replies, choice })
+    }
+
+    let mut unsound = unsound(node, map, partition, from);
+    unsound.extend(stranded(partition, is_settled, replies));
+    let chosen = choose_survivor(partition, replies, from, &unsound)?;
+
+    // A replica that was only just added has no rows.
+    let is_empty = chosen.held.last_index == 0;
+    let host = if is_empty { old_copies::find_host(node, map, partition, from).await? } else { None };
+    Ok(host.map_or(RecoverySource::Survivor(chosen), RecoverySource::OldCopy))
+}
+
+/// Refuses a recovery whose only source would be a node that has lost files.
+fn check_not_only_in_memory(
+    node: &Node,
+    map: &Map,
+    partition: &placement::Partition,
+    replies: &BTreeMap<NodeId, SurveyReply>,
+    from: Option<NodeId>,
+) -> Result<(), Refusal> {
+    let facts = health::node_facts(node, map);
+    let view = placement::diagnosis::View::new(map, &facts, &BTreeSet::new());
+    let has_other_source = replies.values().any(|reply| reply.held.is_some_and(|held| held.last_index > 0));
+
+    let mut running = partition.replicas().map(|replica| replica.node).filter(|host| replies.contains_key(host));
+    let needed =
+        running.find(|host| view.has_lost_files(*host) && from.map_or(!has_other_source, |from| from == *host));
+    needed.map_or(Ok(()), |host| {
+        let why = format!("{host} has lost files. {SAVE_FROM_MEMORY}");
+        Err(Refusal::RecoverImpossible { partition: partition.id, why })
+    })
 }
 
 /// The node on which a partition begins empty. `None`: a replica may still have its rows.

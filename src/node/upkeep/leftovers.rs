@@ -46,7 +46,7 @@ pub(crate) async fn destroy_damaged(node: &Node, map: &Map) {
     for (key @ (id, replica), stopped) in node.damage.stopped.all() {
         let is_gone =
             map.version() >= stopped.known_from && !last_copies::is_in_map(map, id, replica) && !is_new_child(map, id);
-        if is_gone && destroy(&node.replicas, id, replica).await.is_ok() {
+        if is_gone && !last_copies::is_kept(&node.replicas, key) && destroy(&node.replicas, id, replica).await.is_ok() {
             node.replicas.forget_recovered(id, replica);
             node.damage.stopped.end_if(key, || true);
         }

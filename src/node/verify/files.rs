@@ -73,7 +73,7 @@ pub(super) async fn attempt(node: Arc<Node>, places: Vec<Place>) {
     tokio::time::sleep(ATTEMPT_PAUSE).await;
 }
 
-/// The log copies all that it can still read. It names the other entries, which their replicas then replace by snapshots.
+/// The log copies all that it can still read. It names the other entries, which their replicas then replace from memory.
 async fn repair_log(node: &Node) {
     let log = &node.storage().engine;
     log.repair();

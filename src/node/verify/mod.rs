@@ -12,7 +12,8 @@
 //!
 //! Invariants:
 //! * no check writes a log entry or sends a Raft message, so sleeping groups stay asleep;
-//! * each repair reads from a source that has a check of its own: a snapshot adds up its rows, and a start verifies its files;
+//! * each repair reads from a source that has a check of its own: a snapshot adds up its rows, and a start verifies its files.
+//!   Only log entries that are not applied have none. The replica would apply them from the same memory;
 //! * a node that has lost files repairs nothing, because its memory may have the only copy of rows.
 
 pub(crate) mod before_stop;

@@ -55,6 +55,9 @@ pub struct BeginEmpty {
     /// For a store of etcd's API: a revision that it cannot have reached.
     #[prost(uint64, optional, tag = "8")]
     pub revision: Option<u64>,
+    /// From feature level 8 on: the node has an old copy of the rows. The partition begins with these instead, and stays open.
+    #[prost(bool, tag = "9")]
+    pub has_old_copy: bool,
 }
 
 /// The etcd from which a store is imported.

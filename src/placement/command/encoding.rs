@@ -72,6 +72,7 @@ impl Command {
             Self::ReportBackup(_) | Self::MarkKeyspace(_) | Self::RetireStore(_) => Level::FIFTH,
             Self::SetLeaderZones { .. } | Self::CreateWithLeaderZones { .. } => Level::FIFTH,
             Self::Sweep(_) => Level::SIXTH,
+            Self::BeginEmpty(asked) if asked.has_old_copy => Level::OLD_COPIES,
             Self::BeginEmpty(_) => BeginEmpty::LEVEL,
             _ => Level::FIRST,
         }

@@ -183,7 +183,8 @@ impl<'a> View<'a> {
     }
 
     /// Whether a node is alive, and has lost files.
-    pub(super) fn has_lost_files(&self, node: NodeId) -> bool {
+    #[must_use]
+    pub fn has_lost_files(&self, node: NodeId) -> bool {
         self.alive.contains(&node) && self.facts.nodes.get(&node).is_some_and(|known| known.has(Kind::FilesLost))
     }
 

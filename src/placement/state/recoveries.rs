@@ -28,7 +28,7 @@ impl State {
     }
 
     pub(super) fn begin_empty(&mut self, asked: BeginEmpty, change: &mut ChangedIds) -> Answer {
-        if let Some(done) = self.recoveries.iter().find(|done| done.asked == asked.as_recovery(done.fresh)) {
+        if let Some(done) = self.recoveries.iter().find(|done| done.asked == asked.as_recovery(done.asked.survivor)) {
             return Ok(Reply::Recovering { replica: done.fresh });
         }
 
@@ -38,14 +38,16 @@ impl State {
             return Err(Refusal::StepOutdated { partition: known.id, why: format!("{node} has left the cluster") });
         }
 
-        self.close(&known, asked.wall_ms);
+        self.mark_lost(&known, &asked);
         if let Some(revision) = asked.revision {
             let name = self.map.keyspaces()[&known.keyspace].name.clone();
             self.map.policies.store_names.get_or_insert_default().raise(&name, known.keyspace, revision);
         }
         change.settings = true;
-        let fresh = self.fresh_replica(node);
-        Ok(self.continue_with(fresh, known, asked.as_recovery(fresh.id), change))
+
+        let survivor = self.fresh_replica(node);
+        let fresh = if asked.has_old_copy { self.fresh_replica(node) } else { survivor };
+        Ok(self.continue_with(fresh, known, asked.as_recovery(survivor.id), change))
     }
 
     fn recoverable(&self, id: PartitionId, epoch: Epoch) -> Result<Partition, Refusal> {
@@ -60,8 +62,8 @@ impl State {
         Ok(known.clone())
     }
 
-    /// Marks the rows of a partition as lost.
-    fn close(&mut self, partition: &Partition, wall_ms: u64) {
+    /// Marks the rows of a partition as lost, and closes it if it has none.
+    fn mark_lost(&mut self, partition: &Partition, asked: &BeginEmpty) {
         let keyspace = self.map.keyspaces()[&partition.keyspace].clone();
         // No backup has leases.
         if keyspace.is_internal() && !self.map.policies.dropped.contains_key(&keyspace.id.0) {
@@ -70,8 +72,8 @@ impl State {
 
         let parts = vec![Part::new(keyspace.layout, partition.span.clone())];
         // Any mark closes a store of etcd's API to its clients.
-        let closed = if is_etcd_store(&keyspace.name) { Vec::new() } else { parts.clone() };
-        let marking = Marking::Lacks(Incomplete { closed, ..Incomplete::lost(parts, wall_ms) });
+        let closed = if is_etcd_store(&keyspace.name) || asked.has_old_copy { Vec::new() } else { parts.clone() };
+        let marking = Marking::Lacks(Incomplete { closed, ..Incomplete::lost(parts, asked.wall_ms) });
 
         let marks = &mut self.map.policies.incomplete;
         let mark = marking.applied_to(marks.remove(&keyspace.name));

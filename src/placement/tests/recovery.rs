@@ -221,6 +221,27 @@ fn a_partition_that_begins_empty_stays_closed_until_an_earlier_backup_has_filled
     assert_eq!(closed(&state), []);
 }
 
+#[test]
+fn a_partition_that_continues_from_an_old_copy_is_incomplete_but_open() {
+    let (mut state, before) = whole();
+    let asked = BeginEmpty::new(state.map(), &before, before.members[0].node, 5_000);
+    let command = Command::BeginEmpty(BeginEmpty { has_old_copy: true, ..asked });
+    state.apply(Command::RaiseFeatureLevel(BeginEmpty::LEVEL)).unwrap();
+    state.apply(command.clone()).unwrap_err();
+
+    state.apply(Command::RaiseFeatureLevel(meridian_base::feature::Level::OLD_COPIES)).unwrap();
+    assert_eq!(Command::decode(&command.encode()).as_ref(), Ok(&command));
+    let answer = state.apply(command.clone());
+    assert_eq!(changes_nothing(&mut state, command), answer, "an attempt without an answer is repeated");
+
+    let state = State::decode(&state.encode()).unwrap();
+    let after = state.map().partition(before.id).unwrap();
+    assert!(matches!(after.phase, Phase::Recovering(from, _) if from != after.members[0].id), "{after:?}");
+    assert!(!state.map().is_closed(after));
+    assert!(state.map().policies().incomplete.contains_key(&state.map().keyspaces()[&before.keyspace].name));
+    assert!(state.recoveries_of(before.id)[0].what.contains("from an old copy"));
+}
+
 /// Ends the pending change of a partition as a recovery does, and checks that the driver then accepts the recovery.
 fn recover_in_change(mut state: State, id: PartitionId, is_absorbed: bool) -> State {
     let Settled { partition, commands } = Settled::of(state.map(), id, is_absorbed).expect("known");

@@ -99,53 +99,65 @@ impl AnyGroup {
         let _index = self.0.take_snapshot(Instant::now() + SNAPSHOT_DEADLINE).await;
     }
 
-    /// Tries once to replace the damaged entries from `first` on by a snapshot, also if other members lack them.
+    /// Tries once to replace the damaged entries from `first` on by a snapshot, also if other members lack them. Entries that
+    /// are not applied are written again from memory instead.
     pub async fn replace_entries(&self, first: u64) {
         let applied = self.0.cell.applied_index().applied();
         if applied < first {
-            return;
+            return self.rewrite_entries().await;
         }
         if self.0.purged_and_snapshot().1 < applied {
             self.replace_snapshot().await;
         }
+        self.purge_to_snapshot().await;
+    }
+
+    /// Tries once to purge all entries that the stored snapshot has.
+    pub async fn purge_to_snapshot(&self) {
         self.0.purge_to(self.0.purged_and_snapshot().1).await;
     }
 
-    /// Makes sure that the files have the state that is in memory: reads them, and replaces damaged ones by a snapshot.
-    /// Returns the first entry that is damaged and not applied, if there is one. No snapshot can replace that entry.
+    async fn rewrite_entries(&self) {
+        if let Err(error) = self.0.log.rewrite(|| self.is_stopping()).await {
+            tracing::warn!(partition = %self.id(), %error, "log entries were not written again");
+        }
+    }
+
+    /// Makes sure that the files have the state and the entries that are in memory: reads them, and repairs damaged ones.
     ///
     /// # Errors
     /// When a file cannot be read, and no snapshot has replaced it before `deadline`.
-    pub async fn secure_state(&self, deadline: Instant) -> io::Result<Option<u64>> {
+    pub async fn secure_state(&self, deadline: Instant) -> io::Result<()> {
         match self.read_files().await {
-            Err(error) if is_damage(&error) && self.0.cell.applied_index().applied() > 0 => {
-                let _index = self.0.take_snapshot(deadline).await;
+            Err(error) if is_damage(&error) => {
+                // In this order, so that the snapshot has each entry that has left the memory.
+                self.rewrite_entries().await;
+                if self.0.cell.applied_index().applied() > 0 {
+                    let _index = self.0.take_snapshot(deadline).await;
+                }
                 self.read_files().await
             }
             read => read,
         }
     }
 
-    /// Reads the snapshot and the entries after it. Returns the first damaged entry, if that is not applied.
-    async fn read_files(&self) -> io::Result<Option<u64>> {
+    /// Reads the snapshot and the entries after it.
+    async fn read_files(&self) -> io::Result<()> {
         let mut offset = 0;
         while env::blocking(|| self.scrub_snapshot(&mut offset))? {}
 
         let stored = self.0.log.indexes();
-        let applied = self.0.cell.applied_index().applied();
+        let key = (self.id(), self.0.me.id);
         let mut next = stored.start.max(self.0.snapshots.stored_index() + 1);
         while next < stored.end {
-            // An error names no index, so the entries that are not applied are read one by one.
-            let end = stored.end.min(next.max(applied) + 1);
-            match read_entries(&*self.0.hub.storage.engine, (self.id(), self.0.me.id), next..end, PIECE_BYTES).await {
-                // They were purged or truncated meanwhile.
-                Ok(entries) if entries.is_empty() => break,
-                Ok(entries) => next += entries.len() as u64,
-                Err(error) if is_damage(&error) && next > applied => return Ok(Some(next)),
-                Err(error) => return Err(error),
+            let entries = read_entries(&*self.0.hub.storage.engine, key, next..stored.end, PIECE_BYTES).await?;
+            // They were purged or truncated meanwhile.
+            if entries.is_empty() {
+                break;
             }
+            next += entries.len() as u64;
         }
-        Ok(None)
+        Ok(())
     }
 }
 

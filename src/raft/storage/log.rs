@@ -6,7 +6,8 @@
 //!
 //! Invariants:
 //! * Entries are contiguous. The first one follows the purged ones, if any.
-//! * Records reach the engine in the order of the calls, which openraft's core makes from one task.
+//! * Records reach the engine in the order of the calls, which openraft's core makes from one task. Only a [`Log::rewrite`]
+//!   comes from elsewhere, and it changes no entry.
 //! * Entries that have left the memory are committed, so they are never truncated.
 //! * An entry can be read when `append` returns, and is acknowledged only when it is durable. A vote can be read only
 //!   when it is durable.
@@ -401,6 +402,32 @@ impl Log {
             return Err(missing(on_disk.start));
         }
         Ok(entries)
+    }
+
+    /// Writes the entries that are in memory again, in case their records are damaged. Stops when `is_stopping` says so, because
+    /// another instance of the replica may then own the stored log.
+    ///
+    /// # Errors
+    /// When the log has failed, or an entry has not reached it yet.
+    pub(crate) async fn rewrite(&self, is_stopping: impl Fn() -> bool) -> io::Result<()> {
+        let Range { start: mut next, end } = self.indexes();
+        loop {
+            let (done, durable) = oneshot::channel();
+            {
+                // The record is submitted under the lock, so that it cannot follow a truncation of its entries.
+                let contents = self.0.contents.lock();
+                let first = contents.entries.front().map_or(end, |entry| entry.log_id.index).max(next);
+                let Next::InMemory(entries) = contents.next(first, end, APPEND_BYTES) else { return Ok(()) };
+                if entries.is_empty() || is_stopping() {
+                    return Ok(());
+                }
+
+                next = first + entries.len() as u64;
+                let record = Record::Rewrite { first, entries: entries.iter().map(codec::encode_entry).collect() };
+                self.submit(record, Some(Box::new(move |result| drop(done.send(result)))));
+            }
+            durable.await.unwrap_or_else(|_| Err(io::Error::other("the log engine has stopped")))?;
+        }
     }
 
     fn submit(&self, record: Record, done: Option<meridian_log::OnDurable>) {

@@ -87,7 +87,7 @@ fn way_back(node: &Node, sender: &Sender, survey: &Survey) -> (Vec<String>, Opti
 
     match &survey.choice {
         // The placement driver sets that mark itself.
-        RecoverySource::Empty(_) => (commands, None),
+        RecoverySource::Empty(_) | RecoverySource::OldCopy(_) => (commands, None),
         RecoverySource::Survivor(chosen) if was_being_filled(&survey.partition, chosen) => {
             (commands, Some(MarkKeyspace { name: keyspace.name.clone(), marking: Some(Marking::Lacks(mark)) }))
         }
@@ -165,11 +165,21 @@ fn replicas(survey: &Survey) -> Vec<v1::SurveyedReplica> {
 /// Describes what a recovery loses or may lose, with a line for each loss.
 fn losses(survey: &Survey) -> Vec<String> {
     let partition = &survey.partition;
-    let RecoverySource::Survivor(choice) = survey.choice else {
-        return vec![
-            format!("ALL rows of {} are lost, because each replica is damaged, empty or out of contact", partition.id),
-            "all replicas are given up for good, even if their nodes come back with sound files".to_owned(),
-        ];
+    let id = partition.id;
+    let given_up = || "all replicas are given up for good, even if their nodes come back with sound files".to_owned();
+    let choice = match survey.choice {
+        RecoverySource::Survivor(choice) => choice,
+        RecoverySource::Empty(_) => {
+            let lost = format!("ALL rows of {id} are lost, because each replica is damaged, empty or out of contact");
+            return vec![lost, given_up()];
+        }
+        RecoverySource::OldCopy(host) => {
+            let source = format!(
+                "no replica of {id} has rows, so it continues from an old copy on {host}; ALL writes since {host} last had \
+                 these rows are lost, and rows that were deleted since then come back"
+            );
+            return vec![source, given_up(), format!("to get exactly the rows of a backup instead, stop {host} first")];
+        }
     };
 
     let (node, held) = (choice.survivor.node, choice.held);
@@ -190,7 +200,9 @@ fn losses(survey: &Survey) -> Vec<String> {
     if was_being_filled(partition, &choice) {
         losses.push(format!("the replica on {node} was still being filled, and may lack any row"));
     }
-    if held.has_rows_of_ancestor() {
+    if held.has_rows_of_ancestor() && !partition.members.contains(&choice.survivor) {
+        losses.push(format!("{node} has only an old copy of the rows, from before it was replaced"));
+    } else if held.has_rows_of_ancestor() {
         losses.push(format!(
             "{node} has missed the split that made {}: the rows are as they were before it",
             partition.id

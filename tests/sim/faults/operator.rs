@@ -143,7 +143,7 @@ impl Operator {
                     let node = world.node(*via);
                     let recovered = async move {
                         let survey = survey_partition(&node, id, None).await?;
-                        if let RecoverySource::Empty(_) = survey.choice {
+                        if let RecoverySource::Empty(_) | RecoverySource::OldCopy(_) = survey.choice {
                             return Err(Error::new(Reason::Unreachable, "the survivor is not back yet"));
                         }
                         recover_partition(&node, &survey, Instant::now() + DRIVE_DEADLINE).await

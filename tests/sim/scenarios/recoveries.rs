@@ -3,12 +3,13 @@
 
 use crate::{
     client::{DEADLINE, Level, Writer, ask, get},
-    world::{Settings, World, eventually, simulate},
+    faults::Way,
+    world::{PATIENCE, Settings, World, eventually, simulate},
 };
 use meridian_base::key::{Layout, NodeId, PartitionId};
-use meridian_log::{memory::Lose, snapshots::SnapshotStore as _};
-use meridian_node::{recover_partition, survey_partition};
-use meridian_placement::{Partition, Phase, SplitPoints};
+use meridian_log::{LogCursor, LogEngine as _, memory::Lose, snapshots::SnapshotStore as _};
+use meridian_node::{SplitAt, merge_partitions, recover_partition, split_partition, survey_partition};
+use meridian_placement::{Command, Partition, Phase, SplitPoints, Step};
 use meridian_proto::{op::Op, v1};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -17,6 +18,12 @@ crate::scenarios! {
     a_partition_is_recovered_even_if_the_survivor_crashes_meanwhile,
     a_partition_is_recovered_that_lost_its_quorum_before_its_group_started,
     a_survivor_with_damaged_files_keeps_the_rows_in_its_memory,
+    a_damaged_entry_without_a_quorum_is_written_again,
+    a_replica_that_has_missed_a_split_gives_its_rows_although_its_snapshot_is_damaged,
+    a_replica_that_has_missed_a_merge_is_repaired_before_it_stops,
+    a_node_that_was_replaced_while_it_was_down_has_the_last_copy,
+    an_old_copy_of_the_right_half_of_a_merge_is_recovered,
+    an_old_copy_is_removed_when_a_member_returns,
 }
 
 const SEEDS: u64 = 8;
@@ -24,6 +31,8 @@ const SEEDS: u64 = 8;
 const ROWS: u64 = 12;
 /// The survivor's node crashes at most this long after the request. By then it has started the new replica.
 const DIES_MS_MAX: u64 = 60;
+/// After this time, all nodes know who is in contact, and have followed the newest map.
+const SETTLED_AFTER: Duration = Duration::from_secs(4);
 
 /// Requests the recovery through one node after another, until one accepts it.
 async fn recover(world: &World, id: PartitionId) {
@@ -170,47 +179,259 @@ fn a_survivor_with_damaged_files_keeps_the_rows_in_its_memory() {
 
     for damaged in [Damaged::Snapshot, Damaged::AppliedEntry, Damaged::UnappliedEntry] {
         simulate(1, Settings::default(), async |world| {
-            world.form(5).await;
-            world.create_keyspace(1, "rows", Layout::Ordered, SplitPoints::Even(1)).await;
-            let mut writer = Writer::open(&world, "writer").await;
-            for row in 0..ROWS {
-                writer.put("rows", &format!("{row:02}"), "kept").await;
-            }
-            world.until_stable().await;
-
-            let id = world.partition_of("rows");
+            let id = fill(&world, 5).await;
             let survivor = world.leader_of(id).unwrap();
-            let members = world.map().unwrap().partition(id).unwrap().members.clone();
-            for lost in members.iter().filter(|member| member.node.0 != survivor) {
-                world.crash(lost.node.0, Lose::All).await;
-            }
-
-            // This entry finds no quorum.
-            let put = v1::PutRequest { keyspace: "rows".into(), key: "late".into(), ..Default::default() };
-            ask(&world, survivor, Op::Put(put), Duration::from_millis(200)).await.unwrap_err();
-            let group = world.node(survivor).partition(id).unwrap().group().clone();
-            let applied = group.applied().index;
-            assert!(group.last_log().index > applied);
+            let applied = strand_an_entry(&world, id, survivor).await;
 
             match damaged {
-                Damaged::Snapshot => {
-                    world.on(survivor, group.snapshot_now(Instant::now() + DEADLINE)).await.unwrap();
-                    assert_eq!(world.snapshots(survivor).list().unwrap().len(), 1);
-                    world.snapshots(survivor).inject_bit_rot(1).unwrap();
-                }
+                Damaged::Snapshot => damage_snapshot(&world, survivor, id).await,
                 Damaged::AppliedEntry => damage_entry(&world, survivor, id, applied),
                 Damaged::UnappliedEntry => damage_entry(&world, survivor, id, applied + 1),
             }
 
-            recover(&world, id).await;
-            eventually("the recovery ends", || match world.map().unwrap().partition(id).unwrap().phase {
-                Phase::Active => Ok(()),
-                phase => Err(format!("{phase:?}")),
-            })
-            .await;
+            recover_soon(&world, id).await;
             has_all(&world, survivor).await.unwrap();
+            assert!(get(&world, survivor, "rows", "late", &Level::Linearizable, DEADLINE).await.unwrap().found);
         });
     }
+}
+
+fn a_damaged_entry_without_a_quorum_is_written_again() {
+    simulate(1, Settings::default(), async |world| {
+        let id = fill(&world, 3).await;
+        let survivor = world.leader_of(id).unwrap();
+        let applied = strand_an_entry(&world, id, survivor).await;
+        damage_entry(&world, survivor, id, applied + 1);
+
+        world.disk(survivor).scrub(&mut LogCursor::default()).unwrap();
+        assert!(world.disk(survivor).damage().is_some());
+        eventually("the repair", || world.disk(survivor).damage().map_or(Ok(()), |damage| Err(damage.what))).await;
+
+        world.crash(survivor, Lose::All).await;
+        world.all().into_iter().for_each(|n| drop(world.restart(n)));
+        world.until_stable().await;
+        has_all(&world, survivor).await.unwrap();
+    });
+}
+
+fn a_replica_that_has_missed_a_split_gives_its_rows_although_its_snapshot_is_damaged() {
+    simulate(1, Settings::default(), async |world| {
+        let parent = fill(&world, 5).await;
+        let survivor = members(&world, parent)[0];
+        world.isolate(survivor, Way::Both);
+        sleep(SETTLED_AFTER).await;
+        let child = split(&world, parent, survivor).await;
+
+        crash_members(&world, parent, survivor).await;
+        damage_snapshot(&world, survivor, parent).await;
+        world.heal();
+
+        recover_soon(&world, child).await;
+        recover_soon(&world, parent).await;
+        has_all(&world, survivor).await.unwrap();
+    });
+}
+
+fn a_replica_that_has_missed_a_merge_is_repaired_before_it_stops() {
+    simulate(1, Settings::default(), async |world| {
+        let left = fill(&world, 5).await;
+        let survivor = members(&world, left)[0];
+        let right = split(&world, left, survivor).await;
+        Writer::open(&world, "other").await.put("rows", "right", "kept").await;
+        world.until_stable().await;
+
+        world.isolate(survivor, Way::Both);
+        sleep(SETTLED_AFTER).await;
+        let (via, node) = other_node(&world, survivor);
+        world.on(via, merge_partitions(&node, left, None, Instant::now() + 5 * DEADLINE)).await.unwrap();
+        sleep(SETTLED_AFTER).await;
+
+        crash_members(&world, left, survivor).await;
+        let applied = world.node(survivor).partition(right).unwrap().group().applied().index;
+        damage_entry(&world, survivor, right, applied);
+        world.heal();
+
+        recover_soon(&world, left).await;
+        has_all(&world, survivor).await.unwrap();
+    });
+}
+
+fn a_node_that_was_replaced_while_it_was_down_has_the_last_copy() {
+    for (splits, goes_backwards) in [(false, false), (true, false), (true, true)] {
+        simulate(1, Settings::default(), async |world| {
+            let id = fill(&world, 7).await;
+            let former = members(&world, id)[0];
+            world.crash(former, Lose::All).await;
+            sleep(SETTLED_AFTER).await;
+            let mut ids = vec![id];
+            if splits {
+                ids.push(split(&world, id, former).await);
+            }
+            move_and_lose(&world, &ids, former).await;
+
+            // The second start finds a map without the replica.
+            world.restart(former);
+            sleep(SETTLED_AFTER).await;
+            world.crash(former, Lose::All).await;
+            world.restart(former);
+            sleep(SETTLED_AFTER).await;
+
+            if goes_backwards {
+                ids.reverse();
+            }
+            for id in ids {
+                recover_soon(&world, id).await;
+                sleep(2 * SETTLED_AFTER).await;
+            }
+            has_all(&world, former).await.unwrap();
+            assert!(
+                world.map().unwrap().policies().incomplete().any(|(name, _)| name == "rows"),
+                "later writes are lost"
+            );
+        });
+    }
+}
+
+fn an_old_copy_of_the_right_half_of_a_merge_is_recovered() {
+    simulate(1, Settings::default(), async |world| {
+        let left = fill(&world, 7).await;
+        let former = members(&world, left)[0];
+        let right = split(&world, left, former).await;
+        move_away(&world, &[left], former).await;
+        let is_gone = || world.node(former).partition(left).is_none();
+        eventually("the removal", || is_gone().then_some(()).ok_or_else(|| "it runs".to_owned())).await;
+        sleep(Duration::from_millis(100)).await;
+        assert!(is_gone() && members(&world, right).contains(&former));
+
+        world.crash(former, Lose::All).await;
+        sleep(SETTLED_AFTER).await;
+        move_away(&world, &[left, right], former).await;
+        let (via, node) = other_node(&world, former);
+        world.on(via, merge_partitions(&node, left, None, Instant::now() + 5 * DEADLINE)).await.unwrap();
+        sleep(SETTLED_AFTER).await;
+        move_and_lose(&world, &[left], former).await;
+
+        world.restart(former);
+        recover_soon(&world, left).await;
+        for row in 0..ROWS {
+            let found = get(&world, former, "rows", &format!("{row:02}"), &Level::Linearizable, DEADLINE).await;
+            assert_eq!(found.unwrap().found, row >= ROWS / 2, "row {row}");
+        }
+    });
+}
+
+fn an_old_copy_is_removed_when_a_member_returns() {
+    simulate(1, Settings::default(), async |world| {
+        let id = fill(&world, 7).await;
+        let former = members(&world, id)[0];
+        let replica = world.node(former).partition(id).unwrap().group().replica().id;
+        let is_destroyed = || world.disk(former).recover_replica(id, replica).unwrap().tombstone;
+        world.crash(former, Lose::All).await;
+        sleep(SETTLED_AFTER).await;
+        move_and_lose(&world, &[id], former).await;
+
+        world.restart(former);
+        sleep(4 * SETTLED_AFTER).await;
+        assert!(world.node(former).partition(id).is_none() && !is_destroyed());
+
+        world.restart(members(&world, id)[0]);
+        eventually("the removal", || is_destroyed().then_some(()).ok_or_else(|| "it is stored".to_owned())).await;
+    });
+}
+
+/// Forms a cluster in which each replica of one partition has [`ROWS`] rows.
+async fn fill(world: &World, nodes: u64) -> PartitionId {
+    world.form(nodes).await;
+    world.create_keyspace(1, "rows", Layout::Ordered, SplitPoints::Even(1)).await;
+    let mut writer = Writer::open(world, "writer").await;
+    for row in 0..ROWS {
+        writer.put("rows", &format!("{row:02}"), "kept").await;
+    }
+    world.until_stable().await;
+
+    // A follower may apply an entry before its own disk has it.
+    sleep(Duration::from_millis(200)).await;
+    world.partition_of("rows")
+}
+
+fn members(world: &World, id: PartitionId) -> Vec<u64> {
+    world.map().unwrap().partition(id).unwrap().members.iter().map(|member| member.node.0).collect()
+}
+
+fn other_node(world: &World, absent: u64) -> (u64, std::sync::Arc<meridian_node::Node>) {
+    let n = world.running().into_iter().find(|n| *n != absent).unwrap();
+    (n, world.node(n))
+}
+
+async fn crash_members(world: &World, id: PartitionId, survivor: u64) {
+    for lost in members(world, id).into_iter().filter(|n| *n != survivor) {
+        world.crash(lost, Lose::All).await;
+    }
+}
+
+/// Leaves a leader alone, with an entry for the key `late` that finds no quorum. Returns the index before it.
+async fn strand_an_entry(world: &World, id: PartitionId, leader: u64) -> u64 {
+    crash_members(world, id, leader).await;
+    let put = v1::PutRequest { keyspace: "rows".into(), key: "late".into(), ..Default::default() };
+    ask(world, leader, Op::Put(put), Duration::from_millis(200)).await.unwrap_err();
+
+    let group = world.node(leader).partition(id).unwrap().group().clone();
+    assert!(group.last_log().index > group.applied().index);
+    group.applied().index
+}
+
+/// Splits the rows in the middle. Returns the child.
+async fn split(world: &World, id: PartitionId, absent: u64) -> PartitionId {
+    let (via, node) = other_node(world, absent);
+    let at = SplitAt::Position(format!("{:02}", ROWS / 2).into());
+    world.on(via, split_partition(&node, id, at, Instant::now() + 5 * DEADLINE)).await.unwrap();
+    sleep(SETTLED_AFTER).await;
+    *world.map().unwrap().partition_table().keys().last().unwrap()
+}
+
+async fn move_and_lose(world: &World, ids: &[PartitionId], absent: u64) {
+    for n in move_away(world, ids, absent).await {
+        world.crash(n, Lose::All).await;
+    }
+}
+
+/// Moves partitions to three nodes without which the placement driver has a quorum. Returns these.
+async fn move_away(world: &World, ids: &[PartitionId], absent: u64) -> Vec<u64> {
+    let driver = members(world, meridian_base::key::DRIVER);
+    let mut hosts = world.running();
+    hosts.retain(|n| *n != absent);
+    hosts.sort_by_key(|n| driver.contains(n));
+    hosts.truncate(3);
+
+    let nodes: Vec<NodeId> = hosts.iter().copied().map(NodeId).collect();
+    let give_up = Instant::now() + PATIENCE;
+    // The balancer may undo a move.
+    while let Some(&partition) = ids.iter().find(|id| members(world, **id) != hosts) {
+        let known = world.map().unwrap().partition(partition).unwrap().clone();
+        assert!(Instant::now() < give_up, "{hosts:?}: {known:?}");
+        if known.is_stable() {
+            let step = Command::Step(Step::SetTarget { partition, epoch: known.epoch, nodes: nodes.clone() });
+            let (via, node) = other_node(world, absent);
+            let _asked_again = world.on(via, node.driver().execute(&step, Instant::now() + DEADLINE)).await;
+        }
+        sleep(Duration::from_millis(5)).await;
+    }
+    hosts
+}
+
+/// Recovers a partition, in less time than a scrub needs to find damage.
+async fn recover_soon(world: &World, id: PartitionId) {
+    sleep(SETTLED_AFTER).await;
+    recover(world, id).await;
+    sleep(SETTLED_AFTER).await;
+    assert_eq!(world.map().unwrap().partition(id).unwrap().phase, Phase::Active);
+}
+
+async fn damage_snapshot(world: &World, n: u64, id: PartitionId) {
+    let group = world.node(n).partition(id).unwrap().group().clone();
+    world.on(n, group.snapshot_now(Instant::now() + DEADLINE)).await.unwrap();
+    assert_eq!(world.snapshots(n).list().unwrap().len(), 1);
+    world.snapshots(n).inject_bit_rot(1).unwrap();
 }
 
 fn damage_entry(world: &World, n: u64, id: PartitionId, index: u64) {
