@@ -31,6 +31,12 @@ impl StoppedLog {
     pub fn replicas(&self) -> BTreeMap<(PartitionId, ReplicaId), Recovered> {
         self.found.catalog.all_recovered()
     }
+
+    /// A named value of the node.
+    #[must_use]
+    pub fn meta(&self, name: &str) -> Option<&[u8]> {
+        self.found.meta.get(name).map(|stored| &*stored.value)
+    }
 }
 
 impl EntrySource for StoppedLog {

@@ -25,7 +25,7 @@ impl Stopped {
             replicas.push(Found { id, keyspace: partition.keyspace, last, is_copying, known_from: 0, store });
         }
         let index = replicas.iter().map(|found| found.last.index).max().unwrap_or(0) + INDEX_GAP;
-        let (pieces, gaps) = tiling::choose(&map, replicas, index);
+        let (pieces, gaps) = tiling::choose(&map, replicas, Vec::new(), index);
         losses.extend(gaps.iter().cloned());
         Self { map, pieces, losses, gaps, faults, beyond: LogPosition { index, term: 0 }, read: Vec::new() }
     }

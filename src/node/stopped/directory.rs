@@ -3,12 +3,15 @@
 use crate::{
     identity::DataDir,
     machines::{DriverMachine, NewChildren, PartitionMachine},
-    reshape::children::is_expected,
+    reshape::{
+        children::is_expected,
+        last_copies::{KEPT_NAME, decode_kept},
+    },
 };
 use meridian_base::{
     error::{Error, Reason},
     feature::ClusterLevel,
-    key::{DRIVER, KeyspaceId, NodeId, PartitionId, ReplicaId},
+    key::{DRIVER, KeyspaceId, NodeId, PartitionId, ReplicaId, Span},
 };
 use meridian_kv as kv;
 use meridian_log::{
@@ -39,6 +42,8 @@ pub(super) struct Directory {
     /// The newer of the saved map and that of the placement driver's replica.
     pub(super) map: Map,
     pub(super) replicas: Vec<Found>,
+    /// The replicas that the map has removed, and that the node has [kept](crate::reshape::last_copies).
+    pub(super) kept: Vec<Found>,
     /// The highest index and the highest term in any log.
     pub(super) last: LogPosition,
     /// The replicas that were read without a fault.
@@ -81,9 +86,9 @@ impl Directory {
         let log = entries.replicas();
         let snapshots = Arc::new(FileSnapshots::for_reading(dir.join("snapshots")));
         let faults = damage.map(|error| format!("{path}: the writes after a damage in the log are lost: {error}"));
-        let (map, replicas, last, read) = Default::default();
+        let (map, replicas, kept, last, read) = Default::default();
         let mut this =
-            Self { map, replicas, last, read, faults: Vec::from_iter(faults), log, entries, snapshots, path };
+            Self { map, replicas, kept, last, read, faults: Vec::from_iter(faults), log, entries, snapshots, path };
         this.map = saved.clone().unwrap_or_default();
         this.read_driver().await;
         if let (0, Err(why)) = (this.map.version(), &saved) {
@@ -105,7 +110,36 @@ impl Directory {
                 wanted.extend(here.map(|here| (split.child, child(here.id))));
             }
         }
+        this.read_kept().await;
         Ok(this)
+    }
+
+    /// Reads the kept replicas. To be called after the others, because a replica is listed before the map removes it.
+    async fn read_kept(&mut self) {
+        let donors = decode_kept(self.entries.meta(KEPT_NAME)).unwrap_or_else(|error| {
+            self.faults.push(format!("{}: the list of kept replicas cannot be read: {error}", self.path));
+            Vec::new()
+        });
+
+        let others = self.replicas.len();
+        for donor in donors {
+            let (id, replica) = donor.key();
+            let keyspace = donor.keyspace();
+            let is_unread = self.log.contains_key(&donor.key());
+            let Some(layout) = self.map.keyspaces().get(&keyspace).filter(|_| is_unread).map(|known| known.layout)
+            else {
+                continue;
+            };
+
+            let first = donor.first_state(kv::StoreConfig { layout, span: Span::all(), limits: Default::default() });
+            let wanted = Wanted { replica, keyspace, is_copying: false, known_from: 0, first, has_begun: false };
+            // Its log may have a split, whose child has no other replica here.
+            for kv::Child { split, store } in self.read_partition(id, wanted).await {
+                let last = LogPosition::default();
+                self.kept.push(Found { id: split.child, keyspace, last, is_copying: false, known_from: 0, store });
+            }
+        }
+        self.kept.extend(self.replicas.split_off(others));
     }
 
     /// Takes the map of the placement driver if it is newer. Without one, the saved map is good enough.

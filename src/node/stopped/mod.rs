@@ -63,6 +63,7 @@ impl Stopped {
         Box::pin(async move {
             let mut map = Map::default();
             let mut newest = BTreeMap::<PartitionId, Found>::new();
+            let mut kept = Vec::new();
             let mut faults = Vec::new();
             let mut read = Vec::new();
             let mut last = LogPosition::default();
@@ -78,6 +79,7 @@ impl Stopped {
                     }
                 }
                 last = LogPosition { index: last.index.max(found.last.index), term: last.term.max(found.last.term) };
+                kept.append(&mut found.kept);
                 faults.append(&mut found.faults);
                 read.append(&mut found.read);
                 if found.map.version() > map.version() {
@@ -94,7 +96,7 @@ impl Stopped {
             let index =
                 map.partition_table().values().map(|partition| partition.epoch.members).fold(last.index, u64::max);
             let beyond = LogPosition { index: index + INDEX_GAP, term: last.term + TERM_GAP };
-            let (pieces, gaps) = tiling::choose(&map, newest.into_values().collect(), beyond.index);
+            let (pieces, gaps) = tiling::choose(&map, newest.into_values().collect(), kept, beyond.index);
             losses.retain(|(id, _)| map.keyspaces().contains_key(id));
             losses.extend(gaps.iter().cloned());
             Ok(Self { map, pieces, gaps, losses, faults, beyond, read })

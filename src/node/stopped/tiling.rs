@@ -34,7 +34,7 @@ enum Age {
     /// A split has made it, and neither the map nor an entry of its own shows that the split was committed. If the newest
     /// log of its parent lacks the split, the parent has these rows and all later ones.
     Unconfirmed,
-    /// It lacks a split or a merge that the map has, or it was merged into its neighbour.
+    /// It lacks a split or a merge that the map has, or a map has removed it.
     Outdated,
     /// It has the bounds that the map has.
     Current,
@@ -54,15 +54,26 @@ fn age(map: &Map, found: &Found) -> Age {
 }
 
 /// Returns pieces that do not overlap, and the positions that no replica has. The logs of the pieces begin at `index`.
-pub(super) fn choose(map: &Map, mut replicas: Vec<Found>, index: u64) -> (Vec<Piece>, Vec<(KeyspaceId, Span)>) {
+/// `kept` are replicas that a map has removed.
+pub(super) fn choose(
+    map: &Map,
+    replicas: Vec<Found>,
+    kept: Vec<Found>,
+    index: u64,
+) -> (Vec<Piece>, Vec<(KeyspaceId, Span)>) {
     let keyspaces = map.keyspaces().keys().filter(|id| **id != DRIVER_KEYSPACE);
     let mut gaps: BTreeMap<(KeyspaceId, Bytes), Span> =
         keyspaces.map(|id| ((*id, Bytes::new()), Span::all())).collect();
-    replicas.sort_by_cached_key(|found| {
-        Reverse((age(map, found), found.store.last_version(), found.store.sealed().is_none(), found.store.epoch()))
+
+    // A kept replica does not pass its id on, because a newer replica of its partition may have other positions.
+    let current = replicas.into_iter().map(|found| (age(map, &found), Some(found.id), found));
+    let mut replicas: Vec<_> = current.chain(kept.into_iter().map(|found| (Age::Outdated, None, found))).collect();
+    replicas.sort_by_cached_key(|(age, _, found)| {
+        Reverse((*age, found.store.last_version(), found.store.sealed().is_none(), found.store.epoch()))
     });
+
     let mut pieces = Vec::new();
-    for Found { id, keyspace, last, store, .. } in replicas {
+    for (_, own_id, Found { id, keyspace, last, store, .. }) in replicas {
         let epoch = map.partition(id).map_or(0, |known| known.epoch.bounds).max(store.epoch()) + 1;
         let piece = |mut store: kv::Store, span, id| {
             store.reset_bounds(index, span, epoch);
@@ -71,7 +82,7 @@ pub(super) fn choose(map: &Map, mut replicas: Vec<Found>, index: u64) -> (Vec<Pi
         let mut spans = fill(&mut gaps, keyspace, store.span());
         let Some(first) = spans.pop() else { continue };
         pieces.extend(spans.into_iter().map(|span| piece(store.copy(), span, None)));
-        pieces.push(piece(store, first, Some(id)));
+        pieces.push(piece(store, first, own_id));
     }
     (pieces, gaps.into_iter().map(|((keyspace, _), span)| (keyspace, span)).collect())
 }
@@ -120,7 +131,7 @@ mod tests {
         let whole = |epoch, time| found(id, known.keyspace, (Span::all(), epoch), time);
         let upper = |time| found(other, known.keyspace, (span("m", ""), epoch + 5), time);
         let owner_of_z = |replicas| {
-            let pieces = choose(map, replicas, 1_000).0;
+            let pieces = choose(map, replicas, Vec::new(), 1_000).0;
             pieces.into_iter().find(|piece| piece.store.span().contains(b"z")).unwrap().id
         };
         assert_eq!(owner_of_z(vec![whole(epoch, 10), upper(20)]), Some(id), "the other one was merged into it");

@@ -92,6 +92,75 @@ async fn a_cluster_continues_from_a_survivor_whose_files_are_damaged() {
     assert_eq!(ok(&fleet, "kv get c --raw"), IN_LOG);
 }
 
+#[tokio::test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
+async fn no_recovery_stops_a_survivor_that_has_lost_files_and_its_advice_saves_the_rows() {
+    let mut fleet = Fleet::start(3, &[]).await;
+    ok(&fleet, "keyspace create rows --replicas 1");
+    ok(&fleet, "kv put k v --keyspace rows --deadline 60s");
+    let (id, hosts) = first_partition(&fleet).await;
+    let survivor = hosts[0];
+    fs::remove_file(fleet.data(survivor).join("identity.json")).unwrap();
+
+    let refusal = |fleet: &Fleet, line: &str| run(fleet, line).unwrap_err();
+    shows("has lost files", || refusal(&fleet, &format!("partition recover p{id} --accept-data-loss"))).await;
+    fleet.kill((0..3).filter(|index| *index != survivor));
+    shows("has lost files", || refusal(&fleet, "cluster recover --accept-data-loss")).await;
+
+    let advice = refusal(&fleet, "cluster recover --dry-run");
+    let save = advice.split('`').find_map(|part| part.strip_prefix("meridian ")).unwrap();
+    let folder = tempfile::tempdir().unwrap();
+    let target = folder.path().to_str().unwrap();
+    ok(&fleet, &save.replace("TARGET", target));
+    drop(fleet);
+
+    let fleet = Fleet::start(1, &[]).await;
+    ok(&fleet, &format!("backup restore {target} --keyspace rows"));
+    assert_eq!(ok(&fleet, "kv get k --keyspace rows --raw"), "v");
+}
+
+#[tokio::test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
+async fn a_directory_gives_the_rows_of_a_replica_that_a_missed_merge_has_removed() {
+    let mut fleet = Fleet::start(5, &[]).await;
+    ok(&fleet, "keyspace create rows");
+    ok(&fleet, "kv put a 1 --keyspace rows --deadline 60s");
+    ok(&fleet, "kv put z in-the-right-half --keyspace rows --deadline 60s");
+    fleet.healthy().await;
+
+    // The balancer must leave both halves on the same nodes.
+    let (id, hosts) = first_partition(&fleet).await;
+    let others = || (0..5).filter(|index| !hosts.contains(index));
+    for index in others() {
+        ok(&fleet, &format!("node drain {} --deadline 60s", fleet.address(index)));
+    }
+    ok(&fleet, &format!("partition split p{id} --at m --keyspace rows --deadline 60s"));
+    place_of("in-the-right-half", &fleet.data(hosts[0]).join("snapshots")).await;
+
+    fleet.terminate(hosts[0]).await;
+    ok(&fleet, &format!("partition merge p{id} --deadline 60s"));
+    fleet.kill(hosts[1..].iter().copied());
+    fleet.start_node(hosts[0]);
+    shows("its files stay while a recovery may need them", || fleet.log_of(hosts[0])).await;
+    fleet.kill(others());
+
+    shows("the cluster runs again", || run(&fleet, "cluster recover --accept-data-loss").unwrap_or_else(|said| said))
+        .await;
+    assert_eq!(ok(&fleet, "kv dump --keyspace rows"), "a\t1\nz\tin-the-right-half\n");
+}
+
+/// The id of the first partition of `rows`, and the indexes of its nodes.
+async fn first_partition(fleet: &Fleet) -> (u64, Vec<usize>) {
+    let admin = fleet.client().await.admin();
+    let first = admin.partitions("rows").await.unwrap().partitions.remove(0);
+    let nodes = ids(fleet).await;
+    let index_of = |node| {
+        let (address, ..) = nodes.iter().find(|(_, id, _)| *id == node).unwrap();
+        fleet.addresses().iter().position(|other| other == address).unwrap()
+    };
+    (first.id, first.replicas.iter().map(|replica| index_of(replica.node)).collect())
+}
+
 /// Kills the node with the only replica of the first partition of `rows`, and begins its partitions empty.
 async fn lose_first_partition(fleet: &mut Fleet) {
     let partitions = fleet.client().await.admin().partitions("rows").await.unwrap().partitions;
