@@ -1,7 +1,7 @@
 //! The ending of a dense plan in which losses stay: two members of a partition are lost for good, in or after a split or a merge.
 //!
 //! An operator then does what the doctor says, with the real survey. Afterwards every partition must serve, and have each row that
-//! the disk of a surviving member had.
+//! the disk of a surviving member had, or of a former one.
 
 use super::{
     Subject,
@@ -11,15 +11,16 @@ use super::{
 use crate::{
     client::{DEADLINE, Level, Writer, get},
     faults::points::{Hit, Named},
+    plan::stream,
     verdict::{Failure, Failures},
     world::World,
 };
 use bytes::Bytes;
-use meridian_base::key::{Layout, NodeId, PartitionId};
+use meridian_base::key::{KeyspaceId, Layout, NodeId, PartitionId};
 use meridian_env::spawn;
 use meridian_log::memory::Lose;
 use meridian_node::{SplitAt, diagnose, merge_partitions, recover_partition, split_partition, survey_partition};
-use meridian_placement::{Partition, SplitPoints, diagnosis};
+use meridian_placement::{Command, Partition, SplitPoints, Step, diagnosis};
 use rand::{RngExt as _, rngs::StdRng};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
@@ -47,6 +48,9 @@ pub(crate) struct LostMajority {
     pub(crate) survivor: usize,
     /// Whether the survivor is down during the change.
     pub(crate) is_away: bool,
+    /// Whether such a survivor is also removed from the members, so that it has only an old copy.
+    #[serde(default)]
+    pub(crate) is_replaced: bool,
     /// Where a node crashes during the recoveries.
     pub(crate) crashes_at: Option<Named>,
     /// Whether the operator recovers the partitions from right to left, where the doctor lists several.
@@ -54,16 +58,20 @@ pub(crate) struct LostMajority {
 }
 
 impl LostMajority {
-    pub(super) fn draw(rng: &mut StdRng) -> Self {
+    pub(super) fn draw(seed: u64, rng: &mut StdRng) -> Self {
         let merges = rng.random_bool(0.4);
         let change = if merges { Subject::Merges } else { Subject::Splits };
         let lost_at = Named(pick(rng, &change.own_points()));
         let crashes_at = Named(pick(rng, &Subject::Recovery.own_points()));
+
+        // Members cannot change in the middle of a split or merge.
+        let is_replaced = stream(seed, "old copy").random_bool(0.15);
         Self {
             merges,
-            lost_at: rng.random_bool(0.8).then_some(lost_at),
+            lost_at: (rng.random_bool(0.8) && !is_replaced).then_some(lost_at),
             survivor: rng.random_range(0..3),
-            is_away: rng.random_bool(0.4),
+            is_away: rng.random_bool(0.4) || is_replaced,
+            is_replaced,
             crashes_at: rng.random_bool(0.6).then_some(crashes_at),
             goes_backwards: rng.random_bool(0.5),
         }
@@ -78,6 +86,9 @@ impl LostMajority {
         }
 
         let held = self.change(world, first.id, &members).await;
+        if self.is_away && self.is_replaced {
+            remove_member(world, first.keyspace, survivor).await;
+        }
         copies.learn();
         // A recovery gives up rows that no quorum has.
         world.points().set_check(None);
@@ -89,7 +100,7 @@ impl LostMajority {
             world.restart(survivor);
         }
 
-        let owed = owed_keys(world, copies).await;
+        let owed = owed_keys(world, copies, survivor).await;
         let crashing = self.crashes_at.map(|at| spawn(crash_once(world.clone(), at)));
         match self.follow_doctor(world).await {
             Ok(found) => {
@@ -177,8 +188,33 @@ async fn fill(world: &World) -> Partition {
     world.map().expect("nodes run").partition(world.partition_of(KEYSPACE)).expect("it was made").clone()
 }
 
-/// The keys whose rows are on the disk of a node that survives, and that has a replica of their partition.
-async fn owed_keys(world: &World, copies: &Copies) -> Vec<&'static str> {
+/// Takes a node out of the partitions that have no pending change. The planner adds another member at once, which may get the rows.
+async fn remove_member(world: &World, keyspace: KeyspaceId, n: u64) {
+    let map = world.map().expect("nodes run");
+    let node = world.node(world.running()[0]);
+    let mut asked = Vec::new();
+    for known in map.partitions_of(keyspace).filter(|known| known.is_stable() && known.replica_on(NodeId(n)).is_some())
+    {
+        let nodes = known.members.iter().map(|member| member.node).filter(|other| other.0 != n).collect();
+        let step = Command::Step(Step::SetTarget { partition: known.id, epoch: known.epoch, nodes });
+        let answer = world.on(node.id().0, node.driver().execute(&step, Instant::now() + DEADLINE)).await;
+        asked.extend(answer.ok().map(|_| known.id));
+    }
+
+    let has_left = |id: &PartitionId| {
+        world.map().is_some_and(|map| map.partition(*id).is_none_or(|known| known.replica_on(NodeId(n)).is_none()))
+    };
+    let until = Instant::now() + DEADLINE;
+    while !asked.iter().all(has_left) && Instant::now() < until {
+        sleep(Duration::from_millis(5)).await;
+    }
+    if asked.iter().any(has_left) {
+        world.count("lost-majority/old-copy");
+    }
+}
+
+/// The keys whose rows are on the disk of `survivor`, or of another node that survives and has a replica of their partition.
+async fn owed_keys(world: &World, copies: &Copies, survivor: u64) -> Vec<&'static str> {
     let mut disks = Vec::new();
     for n in world.running() {
         disks.push((NodeId(n), copies.of(&durable(world, n)).await));
@@ -190,7 +226,7 @@ async fn owed_keys(world: &World, copies: &Copies) -> Vec<&'static str> {
     let keyspace = map.keyspace_by_name(KEYSPACE).expect("it was made").id;
     let is_owed = |key: &&str| {
         let owner = map.locate(keyspace, &Bytes::copy_from_slice(key.as_bytes())).expect("it tiles");
-        let mut of_members = disks.iter().filter(|(node, _)| owner.replica_on(*node).is_some());
+        let mut of_members = disks.iter().filter(|(node, _)| node.0 == survivor || owner.replica_on(*node).is_some());
         of_members.any(|(_, copies)| copies.iter().any(|copy| copy.has(keyspace, key.as_bytes())))
     };
 

@@ -93,7 +93,7 @@ pub(crate) fn plan(seed: u64) -> Plan {
 
 pub(crate) fn plan_about(seed: u64, subject: Subject) -> Plan {
     let rng = &mut stream(seed, "dense");
-    let ending = (subject == Subject::Recovery).then(|| LostMajority::draw(rng));
+    let ending = (subject == Subject::Recovery).then(|| LostMajority::draw(seed, rng));
     let nodes = match subject {
         // The placement driver must keep its quorum without two nodes.
         Subject::Recovery => 5,
