@@ -229,7 +229,7 @@ fn a_partition_that_continues_from_an_old_copy_is_incomplete_but_open() {
     state.apply(Command::RaiseFeatureLevel(BeginEmpty::LEVEL)).unwrap();
     state.apply(command.clone()).unwrap_err();
 
-    state.apply(Command::RaiseFeatureLevel(meridian_base::feature::Level::OLD_COPIES)).unwrap();
+    state.apply(Command::RaiseFeatureLevel(Level::OLD_COPIES)).unwrap();
     assert_eq!(Command::decode(&command.encode()).as_ref(), Ok(&command));
     let answer = state.apply(command.clone());
     assert_eq!(changes_nothing(&mut state, command), answer, "an attempt without an answer is repeated");
