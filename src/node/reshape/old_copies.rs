@@ -5,7 +5,7 @@
 //!
 //! The question is a [`Kind::Survey`] with the id of the partition (u64) and [`QUESTION`]. The answer is a [`Holding`].
 
-use super::{last_copies, survey::SURVEY_DEADLINE};
+use super::last_copies;
 use crate::{Node, health};
 use bytes::{Buf as _, Bytes};
 use futures_util::future::join_all;
@@ -16,7 +16,10 @@ use meridian_base::{
 };
 use meridian_placement::{Map, Partition, Refusal};
 use meridian_transport::Kind;
+use std::time::Duration;
 
+/// Most time for the answer of one node to a survey.
+pub(super) const SURVEY_DEADLINE: Duration = Duration::from_millis(1_000);
 /// In a question of a survey: asks for an old copy.
 pub(super) const QUESTION: u8 = 2;
 /// The first byte of each kind of answer.

@@ -5,7 +5,7 @@
 
 use super::{
     last_copies,
-    old_copies::{self, Holding},
+    old_copies::{self, Holding, SURVEY_DEADLINE},
 };
 use crate::{Node, Partition, health, verify::before_stop::SAVE_FROM_MEMORY};
 use bytes::{Buf as _, Bytes};
@@ -33,9 +33,6 @@ use std::{
 
 /// In a question: asks for the replica of another partition that has the first key of this one.
 const OTHER_OWNER: u8 = 1;
-
-/// Most time for the answer of one node to a survey.
-pub(super) const SURVEY_DEADLINE: Duration = Duration::from_millis(1_000);
 
 /// Answers what this node knows about a partition that may have lost its quorum.
 pub(crate) struct SurveyService(pub(crate) Weak<Node>);
