@@ -160,7 +160,7 @@ async fn a_survivor_that_cannot_repair_its_files_keeps_running_and_recovers_late
     flip_in(IN_SNAPSHOT, &disks.fleet.data(0).join("snapshots")).await;
 
     let said = run(&disks.fleet, "cluster recover --accept-data-loss").unwrap_err();
-    assert!(said.contains("do not restart it"), "{said}");
+    assert!(said.contains("Do not restart it"), "{said}");
 
     // Only the memory has this row now.
     disks.end_errors();

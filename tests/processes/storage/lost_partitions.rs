@@ -98,7 +98,7 @@ async fn no_recovery_stops_a_survivor_that_has_lost_files_and_its_advice_saves_t
     let mut fleet = Fleet::start(3, &[]).await;
     ok(&fleet, "keyspace create rows --replicas 1");
     ok(&fleet, "kv put k v --keyspace rows --deadline 60s");
-    let (id, hosts) = first_partition(&fleet).await;
+    let (id, hosts) = first_partition(&fleet, "rows").await;
     let survivor = hosts[0];
     fs::remove_file(fleet.data(survivor).join("identity.json")).unwrap();
 
@@ -123,18 +123,17 @@ async fn no_recovery_stops_a_survivor_that_has_lost_files_and_its_advice_saves_t
 #[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn a_directory_gives_the_rows_of_a_replica_that_a_missed_merge_has_removed() {
     let mut fleet = Fleet::start(5, &[]).await;
-    ok(&fleet, "keyspace create rows");
-    ok(&fleet, "kv put a 1 --keyspace rows --deadline 60s");
-    ok(&fleet, "kv put z in-the-right-half --keyspace rows --deadline 60s");
+    ok(&fleet, "kv put a 1 --deadline 60s");
+    ok(&fleet, "kv put z in-the-right-half --deadline 60s");
     fleet.healthy().await;
 
     // The balancer must leave both halves on the same nodes.
-    let (id, hosts) = first_partition(&fleet).await;
+    let (id, hosts) = first_partition(&fleet, "default").await;
     let others = || (0..5).filter(|index| !hosts.contains(index));
     for index in others() {
         ok(&fleet, &format!("node drain {} --deadline 60s", fleet.address(index)));
     }
-    ok(&fleet, &format!("partition split p{id} --at m --keyspace rows --deadline 60s"));
+    ok(&fleet, &format!("partition split p{id} --at m --deadline 60s"));
     place_of("in-the-right-half", &fleet.data(hosts[0]).join("snapshots")).await;
 
     fleet.terminate(hosts[0]).await;
@@ -146,13 +145,13 @@ async fn a_directory_gives_the_rows_of_a_replica_that_a_missed_merge_has_removed
 
     shows("the cluster runs again", || run(&fleet, "cluster recover --accept-data-loss").unwrap_or_else(|said| said))
         .await;
-    assert_eq!(ok(&fleet, "kv dump --keyspace rows"), "a\t1\nz\tin-the-right-half\n");
+    assert_eq!(ok(&fleet, "kv dump"), "a\t1\nz\tin-the-right-half\n");
 }
 
-/// The id of the first partition of `rows`, and the indexes of its nodes.
-async fn first_partition(fleet: &Fleet) -> (u64, Vec<usize>) {
+/// The id of the first partition of a keyspace, and the indexes of its nodes.
+async fn first_partition(fleet: &Fleet, keyspace: &str) -> (u64, Vec<usize>) {
     let admin = fleet.client().await.admin();
-    let first = admin.partitions("rows").await.unwrap().partitions.remove(0);
+    let first = admin.partitions(keyspace).await.unwrap().partitions.remove(0);
     let nodes = ids(fleet).await;
     let index_of = |node| {
         let (address, ..) = nodes.iter().find(|(_, id, _)| *id == node).unwrap();
