@@ -226,8 +226,7 @@ fn a_partition_that_continues_from_an_old_copy_is_incomplete_but_open() {
     let (mut state, before) = whole();
     let asked = BeginEmpty::new(state.map(), &before, before.members[0].node, 5_000);
     let command = Command::BeginEmpty(BeginEmpty { has_old_copy: true, ..asked });
-    state.apply(Command::RaiseFeatureLevel(BeginEmpty::LEVEL)).unwrap();
-    state.apply(command.clone()).unwrap_err();
+    assert_eq!(command.feature_level(), Level::OLD_COPIES, "an older driver would begin it empty");
 
     state.apply(Command::RaiseFeatureLevel(Level::OLD_COPIES)).unwrap();
     assert_eq!(Command::decode(&command.encode()).as_ref(), Ok(&command));
