@@ -192,9 +192,12 @@ async fn prepare_for(
     *behind_since = None;
     still_needed::end_report(node);
 
-    last_copies::keep_removed(node, donors, old, new).await.map_err(|error| {
-        tracing::error!(%error, "a replica that the map removes could not be kept; until that works, the new map is not applied");
-        RETRY_EVERY
+    let kept = last_copies::keep_removed(node, donors, old, new).await;
+    let error = kept.err().map(|error| format!("the map waits until a removed replica can be kept: {error}"));
+    node.damage.keeping_error.lock().clone_from(&error);
+    error.map_or(Ok(()), |error| {
+        tracing::error!("{error}");
+        Err(RETRY_EVERY)
     })
 }
 

@@ -215,7 +215,9 @@ pub fn stranded(partition: &Partition, is_settled: bool, replies: &BTreeMap<Node
     partition.replicas().map(|replica| replica.node).filter(|_| has_no_candidate || is_behind_map).collect()
 }
 
-fn is_silent(replies: &BTreeMap<NodeId, SurveyReply>, node: NodeId) -> bool {
+/// Whether none of the nodes that have replied is in contact with `node`.
+#[must_use]
+pub fn is_silent(replies: &BTreeMap<NodeId, SurveyReply>, node: NodeId) -> bool {
     silence_ms(replies, node).is_none_or(|silence| silence >= SILENT_AFTER_MS)
 }
 

@@ -20,6 +20,8 @@ pub(crate) struct Damage {
     pub(crate) settings: VerifySettings,
     pub(crate) incidents: Mutex<incidents::Incidents>,
     pub(crate) stopped: stopped::StoppedReplicas,
+    /// Why the node cannot keep a replica that the newest map removes. It does not follow that map meanwhile.
+    pub(crate) keeping_error: Mutex<Option<String>>,
     pub(crate) runs: Mutex<runs::Runs>,
     /// The groups here whose replicas differ, each with those that differ from the majority. Empty: no majority agrees.
     pub(crate) differences: Mutex<BTreeMap<PartitionId, Vec<Replica>>>,

@@ -31,7 +31,7 @@ const COPY: u8 = 2;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum Holding {
     Nothing,
-    /// The node is still opening its replicas.
+    /// The node is still opening its replicas, or is too slow to answer.
     NotKnownYet,
     /// A replica of this partition, which is the one that was asked for, or an earlier owner of its keys.
     Copy {
@@ -82,7 +82,7 @@ impl Holding {
 /// The node with the newest old copy of a partition. With `from`, only that node counts.
 ///
 /// # Errors
-/// While one of the nodes is starting, because it may have the last copy.
+/// While one of the nodes is starting or slow, because it may have the last copy.
 pub(super) async fn find_host(
     node: &Node,
     map: &Map,
@@ -98,8 +98,9 @@ pub(super) async fn find_host(
         present.filter(|other| partition.replica_on(*other).is_none() && from.is_none_or(|from| from == *other));
     let holdings = join_all(asked.map(async |other| (ask(node, other, partition.id).await, other))).await;
 
-    if let Some((_, starting)) = holdings.iter().find(|(holding, _)| *holding == Holding::NotKnownYet) {
-        let why = format!("{starting} is starting, and may have an old copy of its rows; wait until it is ready");
+    if let Some((_, late)) = holdings.iter().find(|(holding, _)| *holding == Holding::NotKnownYet) {
+        let why =
+            format!("{late} is starting or slow, and may have an old copy of its rows; try again when it is ready");
         return Err(Refusal::RecoverImpossible { partition: partition.id, why }.into());
     }
     let newest = holdings.into_iter().max().filter(|(holding, _)| *holding != Holding::Nothing);
@@ -116,5 +117,11 @@ async fn ask(node: &Node, other: NodeId, id: PartitionId) -> Holding {
 
     let question = [&id.0.to_be_bytes()[..], &[QUESTION]].concat();
     let answer = node.endpoint.call_while_moving(other, Kind::Survey, question.into(), SURVEY_DEADLINE).await;
-    answer.ok().and_then(Holding::decode).unwrap_or(Holding::Nothing)
+    if let Some(holding) = answer.ok().and_then(Holding::decode) {
+        return holding;
+    }
+
+    // A node that is in contact deletes its copy as soon as the recovered partition runs.
+    node.liveness.until_current(&[other]).await;
+    if node.liveness.is_silent(other) { Holding::Nothing } else { Holding::NotKnownYet }
 }

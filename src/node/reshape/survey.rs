@@ -18,7 +18,9 @@ use meridian_base::{
 use meridian_env as env;
 use meridian_placement::{
     self as placement, Command, Map, MergeTask, Refusal,
-    recovery::{BeginEmpty, Settled, SurveyReply, SurveyedReplica, Survivor, choose_survivor, is_all_lost, stranded},
+    recovery::{
+        BeginEmpty, Settled, SurveyReply, SurveyedReplica, Survivor, choose_survivor, is_all_lost, is_silent, stranded,
+    },
 };
 use meridian_raft::Role;
 use meridian_transport::{
@@ -261,11 +263,42 @@ async fn choose(
     let mut unsound = unsound(node, map, partition, from);
     unsound.extend(stranded(partition, is_settled, replies));
     let chosen = choose_survivor(partition, replies, from, &unsound)?;
+    if from.is_none() {
+        check_none_is_late(node, map, partition, replies, &chosen)?;
+    }
 
     // A replica that was only just added has no rows.
     let is_empty = chosen.held.last_index == 0;
     let host = if is_empty { old_copies::find_host(node, map, partition, from).await? } else { None };
     Ok(host.map_or(RecoverySource::Survivor(chosen), RecoverySource::OldCopy))
+}
+
+/// Refuses a recovery while a node that is in contact may have more rows than `chosen`, but has not described its replica.
+fn check_none_is_late(
+    node: &Node,
+    map: &Map,
+    partition: &placement::Partition,
+    replies: &BTreeMap<NodeId, SurveyReply>,
+    chosen: &Survivor,
+) -> Result<(), Refusal> {
+    let facts = health::node_facts(node, map);
+    let unreadable = placement::diagnosis::View::new(map, &facts, &BTreeSet::new()).unreadable(partition);
+    let is_late = |host: &NodeId| match replies.get(host) {
+        None => !is_silent(replies, *host),
+        Some(SurveyReply { held: Some(_), .. }) => false,
+        Some(_) if unreadable.contains(host) => false,
+        // A replica can stay closed for long, for example without a permission. That matters most if no other one has rows.
+        Some(_) => health::is_starting(node, *host) || chosen.held.last_index == 0,
+    };
+
+    partition.replicas().map(|replica| replica.node).find(is_late).map_or(Ok(()), |late| {
+        let best = chosen.survivor.node;
+        let why = format!(
+            "{late} is in contact and may have more rows than {best}, but is slow or does not run its replica; try again when it is \
+             ready, or give up that replica with `--from {best}`"
+        );
+        Err(Refusal::RecoverImpossible { partition: partition.id, why })
+    })
 }
 
 /// Refuses a recovery whose only source would be a node that has lost files.

@@ -63,6 +63,7 @@ pub(crate) fn publish(node: &Node) {
 fn report_unusable_files(node: &Node) {
     let of_scrub = node.damage.runs.lock().file_error.clone();
     let cause = node.damage.stopped.unusable().or(of_scrub).or_else(|| unwritten_snapshots(node).into_values().next());
+    let cause = cause.or_else(|| node.damage.keeping_error.lock().clone());
     node.set_host_fault(Kind::FilesUnusable, cause.as_deref().filter(|_| node.lost_files().is_none()));
 }
 

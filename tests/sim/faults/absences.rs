@@ -20,12 +20,13 @@ const SHARE: f64 = 0.4;
 /// Share of those in which it is the only fault. Beside others, most of its splits and merges fail.
 const ALONE_SHARE: f64 = 0.5;
 
-/// The two ways in which a node learns of a split or a merge.
+/// The two ways in which a node learns of a split or a merge, and the questions before a recovery.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Updates {
     Logs,
     Maps,
+    Surveys,
 }
 
 /// The updates that nodes do not get now, once for each fault.
@@ -47,6 +48,7 @@ impl Withheld {
         let what = match frame.kind {
             Kind::RaftAppend | Kind::RaftSnapshot => Updates::Logs,
             Kind::MapChange | Kind::LongMapChange => Updates::Maps,
+            Kind::Survey => Updates::Surveys,
             _ => return false,
         };
         !frame.reply && self.0.lock().contains(&(to.0, what))

@@ -3,13 +3,14 @@
 
 use crate::{
     client::{DEADLINE, Level, Writer, ask, get},
-    faults::Way,
+    dense::lost_majority::findings,
+    faults::{Way, absences::Updates},
     world::{PATIENCE, Settings, World, eventually, simulate},
 };
 use meridian_base::key::{Layout, NodeId, PartitionId};
-use meridian_log::{LogCursor, LogEngine as _, memory::Lose, snapshots::SnapshotStore as _};
+use meridian_log::{LogCursor, LogEngine as _, NodeMeta as _, memory::Lose, snapshots::SnapshotStore as _};
 use meridian_node::{SplitAt, merge_partitions, recover_partition, split_partition, survey_partition};
-use meridian_placement::{Command, Partition, Phase, SplitPoints, Step};
+use meridian_placement::{Command, Partition, Phase, SplitPoints, Step, diagnosis::Kind};
 use meridian_proto::{op::Op, v1};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -24,6 +25,9 @@ crate::scenarios! {
     a_node_that_was_replaced_while_it_was_down_has_the_last_copy,
     an_old_copy_of_the_right_half_of_a_merge_is_recovered,
     an_old_copy_is_removed_when_a_member_returns,
+    a_recovery_waits_for_a_slow_node_with_an_old_copy,
+    a_recovery_waits_for_a_slow_member_with_more_rows,
+    the_doctor_names_a_node_that_cannot_keep_an_old_copy,
 }
 
 const SEEDS: u64 = 8;
@@ -337,6 +341,87 @@ fn an_old_copy_is_removed_when_a_member_returns() {
         world.restart(members(&world, id)[0]);
         eventually("the removal", || is_destroyed().then_some(()).ok_or_else(|| "it is stored".to_owned())).await;
     });
+}
+
+fn a_recovery_waits_for_a_slow_node_with_an_old_copy() {
+    simulate(1, Settings::default(), async |world| {
+        let (id, former) = leave_an_old_copy(&world).await;
+        world.restart(former);
+
+        assert_waits_for(&world, id, former).await;
+
+        recover_soon(&world, id).await;
+        has_all(&world, former).await.unwrap();
+    });
+}
+
+fn a_recovery_waits_for_a_slow_member_with_more_rows() {
+    simulate(1, Settings::default(), async |world| {
+        let id = fill(&world, 7).await;
+        let keyspace = world.map().unwrap().partition(id).unwrap().keyspace;
+        world.drive(1, Command::SetReplicas { keyspace, replicas: 5 }).await;
+        let has_five = || (members(&world, id).len() == 5).then_some(()).ok_or_else(|| "too few".to_owned());
+        eventually("five members", has_five).await;
+        world.until_stable().await;
+
+        // The driver keeps its quorum.
+        let driver = members(&world, meridian_base::key::DRIVER);
+        let mut hosts = members(&world, id);
+        hosts.sort_by_key(|n| driver.contains(n));
+        let [ref lost @ .., behind, slow] = hosts[..] else { panic!("{hosts:?}") };
+        world.isolate(behind, Way::Both);
+        sleep(SETTLED_AFTER).await;
+        Writer::open(&world, "other").await.put("rows", "late", "kept").await;
+        sleep(SETTLED_AFTER).await;
+        for n in lost {
+            world.crash(*n, Lose::All).await;
+        }
+        world.withheld().begin(behind, Updates::Logs);
+        world.heal();
+
+        assert_waits_for(&world, id, slow).await;
+
+        recover_soon(&world, id).await;
+        assert!(get(&world, slow, "rows", "late", &Level::Linearizable, DEADLINE).await.unwrap().found);
+    });
+}
+
+fn the_doctor_names_a_node_that_cannot_keep_an_old_copy() {
+    simulate(1, Settings::default(), async |world| {
+        let (id, former) = leave_an_old_copy(&world).await;
+        let is_reported = async || findings(&world).await.iter().any(|finding| finding.kind == Kind::FilesUnusable);
+        world.disk(former).put_meta("kept-replicas", "no list".into()).unwrap();
+        world.restart(former);
+        sleep(2 * SETTLED_AFTER).await;
+        assert!(is_reported().await);
+
+        world.disk(former).put_meta("kept-replicas", "[]".into()).unwrap();
+        sleep(2 * SETTLED_AFTER).await;
+        assert!(!is_reported().await);
+        recover_soon(&world, id).await;
+        has_all(&world, former).await.unwrap();
+    });
+}
+
+/// Loses all members of a partition. Returns it, and the stopped node that has its old copy.
+async fn leave_an_old_copy(world: &World) -> (PartitionId, u64) {
+    let id = fill(world, 7).await;
+    let former = members(world, id)[0];
+    world.crash(former, Lose::All).await;
+    sleep(SETTLED_AFTER).await;
+    move_and_lose(world, &[id], former).await;
+    (id, former)
+}
+
+/// Checks that a recovery is refused while node `slow` is in contact, but does not answer its questions.
+async fn assert_waits_for(world: &World, id: PartitionId, slow: u64) {
+    world.withheld().begin(slow, Updates::Surveys);
+    sleep(2 * SETTLED_AFTER).await;
+
+    let (via, node) = other_node(world, slow);
+    let refusal = world.on(via, survey_partition(&node, id, None)).await.unwrap_err();
+    assert!(refusal.message.contains(&format!("n{slow} is ")) && refusal.message.contains("slow"), "{refusal}");
+    world.withheld().end(slow, Updates::Surveys);
 }
 
 /// Forms a cluster in which each replica of one partition has [`ROWS`] rows.
