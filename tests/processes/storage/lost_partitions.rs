@@ -148,6 +148,27 @@ async fn a_directory_gives_the_rows_of_a_replica_that_a_missed_merge_has_removed
     assert_eq!(ok(&fleet, "kv dump"), "a\t1\nz\tin-the-right-half\n");
 }
 
+#[tokio::test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
+async fn a_partition_continues_from_the_old_copy_of_a_former_member() {
+    let mut fleet = Fleet::start(3, &[]).await;
+    ok(&fleet, "kv put early 1 --deadline 60s");
+    replicated(&fleet).await;
+    fleet.terminate(0).await;
+
+    ok(&fleet, "keyspace alter default --replicas 1 --deadline 60s");
+    shows("it is destroyed", || fleet.log_of(1) + &fleet.log_of(2)).await;
+    ok(&fleet, "kv put late 2 --deadline 60s");
+    let last = if fleet.log_of(1).contains("it is destroyed") { 2 } else { 1 };
+    fleet.kill([last]);
+    fleet.start_node(0);
+
+    let recovered = fleet.follow_recovery(&fleet.advice("no_quorum", "partition recover").await);
+    assert!(recovered.contains("an old copy"), "{recovered}");
+    fleet.follow(&fleet.advice("keyspace_incomplete", "keyspace accept-loss").await);
+    assert_eq!(ok(&fleet, "kv dump"), "early\t1\n");
+}
+
 /// The id of the first partition of a keyspace, and the indexes of its nodes.
 async fn first_partition(fleet: &Fleet, keyspace: &str) -> (u64, Vec<usize>) {
     let admin = fleet.client().await.admin();
