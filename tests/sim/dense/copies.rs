@@ -18,7 +18,11 @@ use meridian_log::{LogEngine as _, Recovered, snapshots::SnapshotStore};
 use meridian_node::PartitionMachine;
 use meridian_placement::{Map, Partition};
 use parking_lot::Mutex;
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 /// What a stored replica can rebuild.
 pub(super) struct Copy {
@@ -50,17 +54,30 @@ pub(crate) struct Copies {
     origins: Mutex<BTreeMap<PartitionId, Origin>>,
     /// The epoch of the bounds in the last snapshot of each node and partition.
     epochs: Mutex<BTreeMap<(u64, PartitionId), u64>>,
+    /// The nodes and partitions whose replicas were being destroyed at the last point that the check has seen.
+    destroying: Mutex<BTreeSet<(u64, PartitionId)>>,
 }
 
 impl Copies {
     /// Checks from now on, until the check of the world's points is replaced.
     pub(crate) fn watch(world: &World, failures: &Arc<Failures>) -> Arc<Self> {
-        let copies = Arc::new(Self { world: world.clone(), origins: Mutex::default(), epochs: Mutex::default() });
+        let copies = Arc::new(Self {
+            world: world.clone(),
+            origins: Mutex::default(),
+            epochs: Mutex::default(),
+            destroying: Mutex::default(),
+        });
         let this = Arc::clone(&copies);
         let failures = Arc::clone(failures);
 
         world.points().set_check(Some(Arc::new(move |n, point, id| {
             this.learn();
+            match point {
+                Point::ReplicaDestroying => drop(this.destroying.lock().insert((n, id))),
+                Point::ReplicaDestroyed => drop(this.destroying.lock().remove(&(n, id))),
+                _ => {}
+            }
+
             let this = Arc::clone(&this);
             let failures = Arc::clone(&failures);
             let may_give_up = id != DRIVER && matches!(point, Point::SnapshotStored | Point::ReplicaDestroyed);
@@ -73,6 +90,11 @@ impl Copies {
             })
         })));
         copies
+    }
+
+    /// Whether node `n` had begun to destroy a copy when the check ended. Its tombstone may not be durable yet.
+    pub(super) fn is_given_up(&self, n: u64, copy: &Copy) -> bool {
+        self.destroying.lock().contains(&(n, copy.partition))
     }
 
     /// Notes the partitions of the newest map.

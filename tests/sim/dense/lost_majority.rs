@@ -217,7 +217,10 @@ async fn remove_member(world: &World, keyspace: KeyspaceId, n: u64) {
 async fn owed_keys(world: &World, copies: &Copies, survivor: u64) -> Vec<&'static str> {
     let mut disks = Vec::new();
     for n in world.running() {
-        disks.push((NodeId(n), copies.of(&durable(world, n)).await));
+        // A node that was no member may have deleted the right half of a merge before the loss, when a quorum had its rows.
+        let mut stored = copies.of(&durable(world, n)).await;
+        stored.retain(|copy| n == survivor || !copies.is_given_up(n, copy));
+        disks.push((NodeId(n), stored));
     }
 
     // A report that was under way may still change the map.
