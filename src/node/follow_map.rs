@@ -21,7 +21,7 @@ use super::{
     machines::{DriverMachine, PartitionMachine},
     maps::{on_own_thread, versions::Versions},
     replicas::Replicas,
-    reshape::{children, held_logs, last_copies, missed_splits, recovery},
+    reshape::{children, donors, held_logs, last_copies, missed_splits, recovery},
 };
 use crate::{
     damage::stopped::{FILES_UNUSABLE, reason_of},
@@ -181,8 +181,8 @@ async fn prepare_for(
     }
 
     // One list serves both steps. A donor that only the second one found might not be durable.
-    let donors = last_copies::removed_donors(node, old, new);
-    if !still_needed::can_follow(node, &donors, new) {
+    let removed = last_copies::removed_donors(node, old, new).await;
+    if !still_needed::can_follow(node, &removed, new) {
         if behind_since.get_or_insert_with(Instant::now).elapsed() > children::durable_deadline(node) {
             still_needed::leave_unwritten_children(node, new);
             *behind_since = None;
@@ -192,7 +192,7 @@ async fn prepare_for(
     *behind_since = None;
     still_needed::end_report(node);
 
-    let kept = last_copies::keep_removed(node, donors, old, new).await;
+    let kept = last_copies::keep_removed(node, removed, old, new).await;
     let error = kept.err().map(|error| format!("the map waits until a removed replica can be kept: {error}"));
     node.damage.keeping_error.lock().clone_from(&error);
     error.map_or(Ok(()), |error| {
@@ -227,6 +227,10 @@ async fn follow(node: &Arc<Node>, map: &Arc<Map>) -> bool {
 async fn keeps_replicas(node: &Node, map: &Map) -> bool {
     if map.version() == 0 || node.is_stopping() || node.lost_files().is_some() {
         return false;
+    }
+    // Asking the members would delay the newer map.
+    if node.routing.map().version() > map.version() {
+        return true;
     }
     last_copies::remove_unneeded(node, map).await.unwrap_or_else(|error| {
         tracing::error!(%error, "the kept replicas were not removed");
@@ -398,7 +402,7 @@ pub(super) async fn open_driver(node: &Arc<Node>, replica: Replica) -> Result<Gr
 /// Stops the running replica of a partition if it is [kept](last_copies), and leaves its files. Returns whether it is kept.
 async fn stop_if_kept(replicas: &Replicas, id: PartitionId) -> io::Result<bool> {
     let running = replicas.partition(id);
-    let Some(here) = running.filter(|here| last_copies::is_kept(replicas, (id, here.group().replica().id))) else {
+    let Some(here) = running.filter(|here| donors::is_kept(replicas, (id, here.group().replica().id))) else {
         return Ok(false);
     };
 

@@ -127,6 +127,7 @@ pub use peers::starts::REPORT_START_EVERY;
 pub use pressure::Served;
 pub use reshape::merge::merge_partitions;
 pub use reshape::recovery::recover_partition;
+pub use reshape::sources::SourcedPart;
 pub use reshape::split::{SplitAt, split_partition};
 pub use reshape::survey::{RecoverySource, Survey, survey_partition};
 pub use saved_map::SaveMap;
@@ -175,7 +176,7 @@ impl Node {
         node.endpoint.register(Kind::Ping, Arc::new(peers::liveness::PingService(node.liveness.clone())));
         node.endpoint.register(Kind::SplitPoint, Arc::new(reshape::split::SplitPointService(Weak::clone(&weak))));
         node.endpoint.register(Kind::MergeState, Arc::new(reshape::merge::MergeStateService(Weak::clone(&weak))));
-        node.endpoint.register(Kind::Survey, Arc::new(reshape::survey::SurveyService(Weak::clone(&weak))));
+        node.endpoint.register(Kind::Survey, Arc::new(reshape::questions::SurveyService(Weak::clone(&weak))));
         for kind in [Kind::Clock, Kind::Beat] {
             node.endpoint.register(kind, Arc::new(upkeep::pings::NoticeService(Weak::clone(&weak), kind)));
         }

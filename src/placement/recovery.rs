@@ -11,7 +11,8 @@
 //!
 //! If [no replica is left](is_all_lost), the new replica counts as its own survivor, and [begins empty](BeginEmpty). The same change
 //! of the map closes the partition until its rows are restored. If another node has an old copy of the rows, the survivor is an empty
-//! replica on that node instead, whose recovery takes the rows from the copy.
+//! replica on that node instead, whose recovery takes the rows from the copy. If that copy has only the upper keys, the partition
+//! is split first, so that each part continues on the node that has its rows.
 //!
 //! The driver's state keeps a record of each recovery ([`Recovery`]).
 //!
@@ -95,8 +96,16 @@ impl SurveyedReplica {
     }
 
     /// Whether it has neither entries nor a snapshot.
-    const fn is_empty(&self) -> bool {
+    #[must_use]
+    pub const fn is_empty(&self) -> bool {
         self.last_index == 0 && self.applied == 0 || self.has_rows_of_ancestor()
+    }
+
+    /// Whether it has the last split, merge and change of members of `partition`. It then has all entries of the former replicas.
+    #[must_use]
+    pub fn has_last_change(&self, partition: &Partition) -> bool {
+        let has_members = self.last_index.max(self.applied) >= partition.epoch.members;
+        !self.is_empty() && has_members && self.bounds >= partition.epoch.bounds
     }
 
     fn rank(&self) -> impl Ord + use<> {
@@ -167,6 +176,7 @@ impl BeginEmpty {
             wall_ms,
             revision: None,
             has_old_copy: false,
+            split_at: None,
         }
     }
 

@@ -80,6 +80,7 @@ pub(crate) fn trials() -> Vec<Trial> {
         missed_changes::SCENARIOS,
         moments::SCENARIOS,
         recoveries::SCENARIOS,
+        recoveries::halves::SCENARIOS,
         replica_counts::SCENARIOS,
         restarts::SCENARIOS,
         room::SCENARIOS,

@@ -9,7 +9,7 @@
 //! group](leave_unwritten_children) instead. The other members must commit that change, which proves that they have the child.
 //! If that is impossible, the doctor names the child.
 
-use crate::{Node, Partition, health, reshape::last_copies::Donor};
+use crate::{Node, Partition, health, reshape::donors::Donor};
 use meridian_env as env;
 use meridian_placement::{
     Command, Map, Phase,

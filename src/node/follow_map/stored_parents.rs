@@ -11,7 +11,7 @@ use super::open_partition;
 use crate::{
     Node,
     damage::stopped::{Cause, FILES_UNUSABLE, Key},
-    reshape::last_copies::is_in_map,
+    reshape::donors::is_in_map,
     upkeep::leftovers,
 };
 use meridian_base::{

@@ -8,7 +8,7 @@
 //! After such a snapshot, the child is opened even before the map names it ([`was_skipped`]). If another member has failed, the
 //! child needs this one for its quorum, without which the split never ends.
 
-use super::last_copies;
+use super::donors;
 use crate::{CONTACT_LOST_AFTER, Node, replicas::ParentProgress};
 use bytes::Bytes;
 use meridian_base::{
@@ -46,7 +46,7 @@ pub(crate) fn due(node: &Node, map: &Map) -> Option<Instant> {
 pub(crate) fn was_skipped(node: &Node, parent: &Partition) -> bool {
     let Some(here) = node.partition(parent.id) else { return false };
     // A parent that is itself a new child may have no snapshot anywhere, and takes none before its own child has a quorum.
-    let needs_snapshot = parent.is_new_child() && last_copies::is_empty(&here);
+    let needs_snapshot = parent.is_new_child() && donors::is_empty(&here);
 
     // In this order, because a parent can apply its split at any moment.
     let has_passed = here.epoch() > parent.epoch.bounds;

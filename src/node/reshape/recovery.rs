@@ -4,10 +4,10 @@
 //!
 //! 1. [`survey_partition`](super::survey::survey_partition) asks the nodes that hold a replica and those of the placement driver what they hold, and
 //!    which nodes they are in contact with. If the partition may still have a quorum, it is left alone. Otherwise
-//!    [`placement::recovery`] chooses the replica with the latest log. If none has rows, the other nodes are asked for an
-//!    [old copy](super::old_copies).
+//!    [`placement::recovery`] chooses the replica with the latest log. If it has missed a change, all nodes are asked for
+//!    [old copies](super::old_copies).
 //! 2. [`recover_partition`] ends a pending split or merge, and sends this choice to the placement driver. The next map gives the
-//!    node of that replica a new one, as the only member.
+//!    node of that replica a new one, as the only member. Parts whose newest rows are on other nodes are split off first.
 //! 3. That node builds the new replica from the old one ([`rebuild_replica`]).
 //!
 //! Invariants:
@@ -19,7 +19,9 @@
 
 use super::{
     children,
-    last_copies::{self, Donor},
+    donors::{self, Donor, DonorState},
+    last_copies,
+    sources::SourcedPart,
     survey::{RecoverySource, Survey},
 };
 use crate::{
@@ -29,7 +31,7 @@ use crate::{
 };
 use meridian_base::{
     error::{Error, Outcome, Reason},
-    key::{Replica, ReplicaId},
+    key::{NodeId, Replica, ReplicaId},
     points::{self, Point},
 };
 use meridian_kv as kv;
@@ -47,23 +49,42 @@ use tokio::time::{Instant, timeout, timeout_at};
 /// # Errors
 /// When the placement driver refuses or does not answer. After `DEADLINE_EXCEEDED` the recovery continues.
 pub async fn recover_partition(node: &Node, survey: &Survey, deadline: Instant) -> Result<(), Error> {
-    let Survey { partition, settling, choice, .. } = survey;
-    for command in settling {
-        tracing::warn!(partition = %partition.id, ?command, "a recovery ends a pending split or merge");
+    for command in &survey.settling {
+        tracing::warn!(partition = %survey.partition.id, ?command, "a recovery ends a pending split or merge");
         node.driver().execute(command, deadline).await?;
     }
-    points::pass(Point::RecoveryPrepared, partition.id).await;
 
-    let command = match *choice {
+    // Each split leaves the lower keys to the partition, so the last part comes first.
+    let mut partition = survey.partition.clone();
+    for part in survey.split_off.iter().rev() {
+        points::pass(Point::RecoveryPrepared, partition.id).await;
+        tracing::warn!(partition = %partition.id, ?part, "recovering a part from an old copy; data may be lost");
+        let mut asked = begin_empty(node, &partition, part.node);
+        asked.has_old_copy = true;
+        asked.split_at = Some(part.span.start.clone());
+        start(node, &Command::BeginEmpty(asked), deadline).await?;
+
+        partition.span.end = Some(part.span.start.clone());
+        partition.epoch.bounds += 1;
+    }
+
+    points::pass(Point::RecoveryPrepared, partition.id).await;
+    let choice = survey.choice;
+    tracing::warn!(partition = %partition.id, ?choice, "recovering a partition; data may be lost");
+    start(node, &command_for(node, &partition, choice), deadline).await?;
+
+    let first = SourcedPart { span: partition.span.clone(), node: choice.node() };
+    for part in [&first].into_iter().chain(&survey.split_off) {
+        until_led(node, &partition, part, deadline).await?;
+    }
+    Ok(())
+}
+
+fn command_for(node: &Node, partition: &placement::Partition, choice: RecoverySource) -> Command {
+    match choice {
         RecoverySource::Empty(host) | RecoverySource::OldCopy(host) => {
-            let map = node.routing.map();
-            let now_ms = node.now_ms();
-            let mut asked = BeginEmpty::new(&map, partition, host, now_ms);
+            let mut asked = begin_empty(node, partition, host);
             asked.has_old_copy = matches!(choice, RecoverySource::OldCopy(_));
-            if map.is_for_etcd(partition.keyspace) {
-                let noted = map.noted_revision(partition.keyspace);
-                asked.revision = Some(meridian_kv::etcd_revision_after_copy(noted.cast_signed(), now_ms, now_ms));
-            }
             Command::BeginEmpty(asked)
         }
         RecoverySource::Survivor(Survivor { survivor, held, term }) => Command::RecoverPartition(RecoverPartition {
@@ -75,31 +96,57 @@ pub async fn recover_partition(node: &Node, survey: &Survey, deadline: Instant) 
             term,
             wall_ms: node.clock.wall_ms(),
         }),
-    };
+    }
+}
 
-    tracing::warn!(partition = %partition.id, ?choice, "recovering a partition; data may be lost");
-    let new = match node.driver().execute(&command, deadline).await? {
-        placement::Reply::Recovering { replica } => Replica { id: replica, node: choice.node() },
-        other => return Err(Error::new(Reason::Internal, format!("the placement driver answered {other:?}"))),
+fn begin_empty(node: &Node, partition: &placement::Partition, host: NodeId) -> BeginEmpty {
+    let map = node.routing.map();
+    let now_ms = node.now_ms();
+    let mut asked = BeginEmpty::new(&map, partition, host, now_ms);
+    if map.is_for_etcd(partition.keyspace) {
+        let noted = map.noted_revision(partition.keyspace);
+        asked.revision = Some(meridian_kv::etcd_revision_after_copy(noted.cast_signed(), now_ms, now_ms));
+    }
+    asked
+}
+
+async fn start(node: &Node, command: &Command, deadline: Instant) -> Result<(), Error> {
+    match node.driver().execute(command, deadline).await? {
+        placement::Reply::Recovering { .. } => Ok(()),
+        other => Err(Error::new(Reason::Internal, format!("the placement driver answered {other:?}"))),
+    }
+}
+
+/// Waits until a part of the partition `lost` has a new group with a leader.
+async fn until_led(
+    node: &Node,
+    lost: &placement::Partition,
+    part: &SourcedPart,
+    deadline: Instant,
+) -> Result<(), Error> {
+    // The driver adds other members soon after, and one of them may lead by now.
+    let is_done = |now: &placement::Partition| {
+        let leader = node.routing.leader(now.id).map(|leader| leader.node);
+        let has_leader = now.members.iter().any(|member| Some(member.node) == leader);
+        has_leader && now.phase == Phase::Active && now.epoch.members > lost.epoch.members
     };
 
     loop {
         let seen = node.routing.changes();
         let map = node.routing.map();
-        // The driver adds other members soon after, and one of them may lead by now.
-        let leader = node.routing.leader(partition.id).map(|leader| leader.node);
-        let is_done = |now: &placement::Partition| {
-            let has_leader = now.members.iter().any(|member| Some(member.node) == leader);
-            has_leader && now.phase == Phase::Active && now.epoch.members > partition.epoch.members
-        };
-        if map.partition(partition.id).is_some_and(is_done) {
+        let owner = map.locate(lost.keyspace, &part.span.start);
+        // An old map may still have the parent of `lost`, whose id is lower.
+        let owner = owner.filter(|owner| owner.id >= lost.id);
+        if owner.is_some_and(is_done) {
             return Ok(());
         }
+
+        let id = owner.map_or(lost.id, |owner| owner.id);
         timeout_at(deadline, node.routing.changed_since(seen)).await.map_err(|_elapsed| {
             let message = format!(
-                "{} continues from the replica on {}, but has not elected a leader yet; the recovery goes on, and `meridian \
-                 partition why {}` shows the leader once there is one",
-                partition.id, new.node, partition.id
+                "{id} continues from the replica on {}, but has not elected a leader yet; the recovery goes on, and `meridian \
+                 partition why {id}` shows the leader once there is one",
+                part.node
             );
             Error::new(Reason::DeadlineExceeded, message).outcome(Outcome::Unknown)
         })?;
@@ -128,7 +175,7 @@ pub(crate) async fn rebuild_replica(
         return Ok(());
     }
 
-    last_copies::secure_sources(node, map, partition).await?;
+    donors::secure_sources(node, map, partition).await?;
     if let Some(running) = replicas.remove(id) {
         replicas.shut_down(running.group()).await.inspect_err(|_| replicas.put_back(&running)).map_err(io)?;
     }
@@ -143,7 +190,7 @@ pub(crate) async fn rebuild_replica(
         points::pass(Point::RecoverySeeded, id).await;
     }
 
-    if !last_copies::is_kept(replicas, (id, from)) {
+    if !donors::is_kept(replicas, (id, from)) {
         raft::destroy_stored(&replicas.raft.storage, id, from).await.map_err(io)?;
         replicas.forget_recovered(id, from);
     }
@@ -166,18 +213,15 @@ async fn read_rows(
     let machine = PartitionMachine::new(kv::Store::new(config.clone()), Arc::clone(&made));
     let (machine, last) = raft::recover_machine(&**engine, snapshots, id, from, &found, machine).await?;
 
+    let mut donors = donors::of_recovery(node, map, partition).await?;
     if last.index == 0 {
-        let of_donors = last_copies::complete(node, map, partition, None, &config).await?;
+        let of_donors = donors::complete(replicas, &donors, partition, None, &config).await?;
         return Ok(of_donors.unwrap_or_else(|| machine.into_store()));
     }
 
-    // Splits and merges change only the end of a span.
-    let mut span = machine.store().span().clone();
+    let mut states = vec![DonorState::of(machine.store())];
     for new in made.take() {
-        let end = &new.child.store.span().end;
-        if span.end.as_ref().is_some_and(|known| end.as_ref().is_none_or(|end| end > known)) {
-            span.end.clone_from(end);
-        }
+        states.push(DonorState::of(&new.child.store));
         // Another child may come from an entry that was never committed. Its members could then begin with different rows.
         if has_begun(node, &new) {
             replicas.new_children.add(new);
@@ -191,13 +235,15 @@ async fn read_rows(
         return Err(io::Error::other(format!("a partition that was split from {id} is not durable yet")));
     }
 
-    let old = Donor::new(partition, from, &span, last.index);
-    if old.is_needed(node, map) {
+    let old = Donor::new(partition, from, states, last);
+    if last_copies::is_needed(node, map, &old).await {
         tracing::warn!(partition = %id, %from, "the old replica is kept, because it has rows of other partitions");
-        last_copies::keep(replicas, old)?;
+        donors::keep(replicas, vec![old.clone()])?;
     }
 
-    let whole = last_copies::complete(node, map, partition, Some(machine.into_store()), &config).await?;
+    // A child in its log may have been merged back since.
+    donors.push(old);
+    let whole = donors::complete(replicas, &donors, partition, Some(machine.into_store()), &config).await?;
     Ok(whole.expect("it has at least its own rows"))
 }
 

@@ -2,7 +2,7 @@
 //!
 //! Each member of the partition looks for itself, because only it knows what its replicas have applied.
 
-use super::last_copies;
+use super::{donors, last_copies};
 use crate::Node;
 use meridian_base::{
     error::Error,
@@ -73,7 +73,7 @@ fn why_waiting(node: &Node, partition: &Partition) -> Option<String> {
 
     // An empty replica knows no leader before its snapshot has arrived, which can take long. The node knows that leader from its notice.
     let is_led = node.routing.leader(id).is_some_and(|leader| last_copies::is_in_contact(node, leader.node));
-    if partition.is_new_child() && last_copies::is_empty(&here) && !is_led {
+    if partition.is_new_child() && donors::is_empty(&here) && !is_led {
         return with_command(format!("{id} has no rows here, and no leader sends them"), id);
     }
 

@@ -1,65 +1,24 @@
 //! The first step of a [recovery](super::recovery): finds out what is left of a partition. It changes nothing.
-//!
-//! A question ([`Kind::Survey`]) is the id of the partition (u64). [`OTHER_OWNER`] can follow, which releases before 0.8 ignore.
-//! From feature level 8 on, so can [`old_copies::QUESTION`].
 
 use super::{
-    last_copies,
-    old_copies::{self, Holding, SURVEY_DEADLINE},
+    old_copies,
+    questions::{self, Question},
+    sources::{SourcedPart, Sources},
 };
-use crate::{Node, Partition, health, verify::before_stop::SAVE_FROM_MEMORY};
-use bytes::{Buf as _, Bytes};
+use crate::{Node, health, verify::before_stop::SAVE_FROM_MEMORY};
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use meridian_base::{
     error::{Error, Outcome, Reason},
-    key::{NodeId, PartitionId},
+    key::{NodeId, PartitionId, Span},
     plant::{Bug, planted},
 };
-use meridian_env as env;
 use meridian_placement::{
     self as placement, Command, Map, MergeTask, Refusal,
     recovery::{
         BeginEmpty, Settled, SurveyReply, SurveyedReplica, Survivor, choose_survivor, is_all_lost, is_silent, stranded,
     },
 };
-use meridian_raft::Role;
-use meridian_transport::{
-    Kind,
-    endpoint::{Reply, Service},
-};
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Weak,
-    time::Duration,
-};
-
-/// In a question: asks for the replica of another partition that has the first key of this one.
-const OTHER_OWNER: u8 = 1;
-
-/// Answers what this node knows about a partition that may have lost its quorum.
-pub(crate) struct SurveyService(pub(crate) Weak<Node>);
-
-impl Service for SurveyService {
-    fn handle(&self, _from: NodeId, mut body: Bytes, reply: Reply) {
-        let (Some(node), Ok(id)) = (self.0.upgrade(), body.try_get_u64()) else { return };
-        // In a task of its own: reading the state waits for entries that are being applied, and would delay other
-        // frames.
-        let question = Question { id: PartitionId(id), is_for_other_owner: body.first() == Some(&OTHER_OWNER) };
-        env::spawn(async move {
-            if body.first() == Some(&old_copies::QUESTION) {
-                reply.send(Holding::here(&node, question.id).encode());
-            } else {
-                reply.send(survey_here(&node, question).encode());
-            }
-        });
-    }
-}
-
-#[derive(Clone, Copy)]
-struct Question {
-    id: PartitionId,
-    is_for_other_owner: bool,
-}
+use std::collections::{BTreeMap, BTreeSet};
 
 /// What is left of a partition that may have lost its quorum.
 #[derive(Clone, Debug)]
@@ -72,6 +31,10 @@ pub struct Survey {
     pub replies: BTreeMap<NodeId, SurveyReply>,
     /// How it continues.
     pub choice: RecoverySource,
+    /// Its upper parts that continue from old copies instead, each as a new partition. In key order.
+    pub split_off: Vec<SourcedPart>,
+    /// The positions of which no node has rows, if the nodes were asked for old copies.
+    pub gaps: Vec<Span>,
 }
 
 /// The first state of a recovered partition.
@@ -96,75 +59,13 @@ impl RecoverySource {
     }
 }
 
-/// What this node knows about a partition.
-fn survey_here(node: &Node, Question { id, is_for_other_owner }: Question) -> SurveyReply {
-    let map = node.routing.map();
-    let known = map.partition(id).cloned().or_else(|| map.parent_of(id)?.child());
-    let silence = |other: NodeId| {
-        let silence =
-            if health::is_starting(node, other) { Some(Duration::ZERO) } else { node.liveness.contact(other) };
-        (other, silence.map(|silence| silence.as_millis() as u64))
-    };
-    let silence_ms =
-        known.iter().flat_map(placement::Partition::replicas).map(|replica| silence(replica.node)).collect();
-
-    let running = |id| node.partition(id).filter(|here| !here.group().is_stopping());
-    let donor = || known.as_ref().and_then(|owner| last_copies::find(node, &map, owner, &owner.span.start));
-    let held = match running(id) {
-        // Such a node can build no replica. If it were chosen, the map would remove the replicas that still have files.
-        _ if node.lost_files().is_some() => None,
-        _ if is_for_other_owner => donor().and_then(|donor| running(donor.key().0)).map(|here| describe(&here)),
-        Some(here) if last_copies::is_empty(&here) => match donor() {
-            Some(donor) => Some(describe(&here).with_rows_of_ancestor(donor.last_index)),
-            None if known.is_some_and(|known| is_ancestor_opening(node, &map, &known)) => None,
-            None => Some(describe(&here)),
-        },
-        running => running.map(|here| describe(&here)),
-    };
-    SurveyReply { held, silence_ms }
-}
-
-fn describe(here: &Partition) -> SurveyedReplica {
-    let status = here.group().status();
-    let last = here.group().last_log();
-    let is_recent = |acked: Duration| acked < crate::CONTACT_LOST_AFTER;
-    SurveyedReplica {
-        replica: here.group().replica().id,
-        last_term: last.term,
-        last_index: last.index,
-        applied: status.applied.index,
-        term: status.term,
-        bounds: here.group().read(|machine, _| machine.store().epoch()),
-        confirmed: status.role == Role::Leader && status.quorum_acked.is_some_and(is_recent),
-    }
-}
-
-/// Whether a replica that may have the rows of `child` is about to run here. Until then, the child must not pass for empty.
-fn is_ancestor_opening(node: &Node, map: &Map, child: &placement::Partition) -> bool {
-    let damaged = node.damage.stopped.all();
-    let mut older =
-        map.partitions_on(node.id()).filter(|other| other.keyspace == child.keyspace && other.id < child.id);
-    child.is_new_child()
-        && older.any(|other| node.partition(other.id).is_none() && !damaged.keys().any(|(id, _)| *id == other.id))
-}
-
-/// What another node knows. `None` if it does not answer.
-async fn survey_node(node: &Node, of: NodeId, question: Question) -> Option<(NodeId, SurveyReply)> {
-    if of == node.id() {
-        return Some((of, survey_here(node, question)));
-    }
-    let mut body = question.id.0.to_be_bytes().to_vec();
-    body.extend(question.is_for_other_owner.then_some(OTHER_OWNER));
-    let answer = node.endpoint.call_while_moving(of, Kind::Survey, body.into(), SURVEY_DEADLINE).await.ok()?;
-    Some((of, SurveyReply::decode(&answer).ok()?))
-}
-
 async fn survey_nodes(
     node: &Node,
     asked: impl IntoIterator<Item = NodeId>,
     question: Question,
 ) -> BTreeMap<NodeId, SurveyReply> {
-    let answers: FuturesUnordered<_> = asked.into_iter().map(|of| survey_node(node, of, question)).collect();
+    let ask = async |of| Some((of, questions::ask(node, of, question).await?));
+    let answers: FuturesUnordered<_> = asked.into_iter().map(ask).collect();
     answers.filter_map(std::future::ready).collect().await
 }
 
@@ -221,7 +122,7 @@ pub async fn survey_partition(node: &Node, id: PartitionId, from: Option<NodeId>
 
     let driver: BTreeSet<NodeId> = node.driver().members().iter().map(|member| member.node).collect();
     let asked: BTreeSet<NodeId> = partition.replicas().map(|replica| replica.node).chain(driver.clone()).collect();
-    let replies = survey_nodes(node, asked, Question { id, is_for_other_owner: false }).await;
+    let replies = survey_nodes(node, asked, Question::about(id)).await;
     let answered = driver.iter().filter(|node| replies.contains_key(node)).count();
     if answered <= driver.len() / 2 {
         let message = format!(
@@ -233,8 +134,9 @@ pub async fn survey_partition(node: &Node, id: PartitionId, from: Option<NodeId>
         return Err(Error::new(Reason::NoQuorum, message).outcome(Outcome::NotApplied));
     }
 
-    let choice = choose(node, &map, (&partition, settling.is_empty()), &replies, from).await?;
-    Ok(Survey { partition, settling, replies, choice })
+    let (choice, sources) = choose(node, &map, (&partition, settling.is_empty()), &replies, from).await?;
+    let split_off = sources.parts.into_iter().skip(1).collect();
+    Ok(Survey { partition, settling, replies, choice, split_off, gaps: sources.gaps })
 }
 
 /// Chooses the first state of a partition. `is_settled` says that the map has it without a pending change.
@@ -244,33 +146,42 @@ async fn choose(
     (partition, is_settled): (&placement::Partition, bool),
     replies: &BTreeMap<NodeId, SurveyReply>,
     from: Option<NodeId>,
-) -> Result<RecoverySource, Error> {
+) -> Result<(RecoverySource, Sources), Error> {
     check_not_only_in_memory(node, map, partition, replies, from)?;
 
     if let Some(host) = node_for_empty(node, map, partition, replies) {
-        if let Some(host) = old_copies::find_host(node, map, partition, from).await? {
-            return Ok(RecoverySource::OldCopy(host));
+        let sources = old_copies::find(node, map, partition, None, from).await?;
+        if let Some(first) = sources.parts.first() {
+            return Ok((RecoverySource::OldCopy(first.node), sources));
         }
         if from.is_none() {
             let id = partition.id;
             let what =
                 format!("no replica of {id} is left; start one of its nodes if you can, because beginning it empty");
             node.feature_level().require(BeginEmpty::LEVEL, &what)?;
-            return Ok(RecoverySource::Empty(host));
+            return Ok((RecoverySource::Empty(host), sources));
         }
     }
 
     let mut unsound = unsound(node, map, partition, from);
     unsound.extend(stranded(partition, is_settled, replies));
     let chosen = choose_survivor(partition, replies, from, &unsound)?;
-    if from.is_none() {
-        check_none_is_late(node, map, partition, replies, &chosen)?;
+    if from.is_some() {
+        return Ok((RecoverySource::Survivor(chosen), Sources::default()));
+    }
+    check_none_is_late(node, map, partition, replies, &chosen)?;
+
+    // A long log alone proves nothing, because its last entries may never have been committed.
+    let applied = SurveyedReplica { last_index: chosen.held.applied, ..chosen.held };
+    if applied.has_last_change(partition) {
+        return Ok((RecoverySource::Survivor(chosen), Sources::default()));
     }
 
-    // A replica that was only just added has no rows.
-    let is_empty = chosen.held.last_index == 0;
-    let host = if is_empty { old_copies::find_host(node, map, partition, from).await? } else { None };
-    Ok(host.map_or(RecoverySource::Survivor(chosen), RecoverySource::OldCopy))
+    // An empty survivor takes the rows from the donors on its own node.
+    let sources = old_copies::find(node, map, partition, Some(&chosen), None).await?;
+    let is_own = |host| sources.begins_with_survivor || chosen.held.is_empty() && host == chosen.survivor.node;
+    let other = sources.parts.first().map(|first| first.node).filter(|host| !is_own(*host));
+    Ok((other.map_or(RecoverySource::Survivor(chosen), RecoverySource::OldCopy), sources))
 }
 
 /// Refuses a recovery while a node that is in contact may have more rows than `chosen`, but has not described its replica.

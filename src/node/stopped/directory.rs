@@ -5,7 +5,7 @@ use crate::{
     machines::{DriverMachine, NewChildren, PartitionMachine},
     reshape::{
         children::is_expected,
-        last_copies::{KEPT_NAME, decode_kept},
+        donors::{KEPT_NAME, decode_kept},
     },
 };
 use meridian_base::{

@@ -8,9 +8,9 @@
 //!
 //! * the child of a split that is newer than the map. Its id is above all ids in the map;
 //! * a damaged replica that the recovery of a cluster has left, perhaps the last copy of its rows. Its id is below all of them;
-//! * a replica that is kept for the rows of another one ([`last_copies`]).
+//! * a replica that is kept for the rows of another one ([`last_copies`](crate::reshape::last_copies)).
 
-use crate::{parts::Node, replicas::Replicas, reshape::last_copies};
+use crate::{parts::Node, replicas::Replicas, reshape::donors};
 use meridian_base::key::{PartitionId, ReplicaId};
 use meridian_env as env;
 use meridian_placement::{Map, Partition};
@@ -33,7 +33,7 @@ pub(crate) async fn remove_snapshots(replicas: &Replicas) {
 /// Destroys the replicas that do not run and are gone. `map` must be durable.
 pub(crate) async fn destroy_gone(replicas: &Replicas, map: &Map) {
     let gone = gone(map, replicas.not_running());
-    for (id, replica) in gone.into_iter().filter(|key| !last_copies::is_kept(replicas, *key)) {
+    for (id, replica) in gone.into_iter().filter(|key| !donors::is_kept(replicas, *key)) {
         tracing::info!(partition = %id, %replica, "the map no longer has a stored replica; it is destroyed");
         if destroy(replicas, id, replica).await.is_ok() {
             replicas.forget_recovered(id, replica);
@@ -45,8 +45,8 @@ pub(crate) async fn destroy_gone(replicas: &Replicas, map: &Map) {
 pub(crate) async fn destroy_damaged(node: &Node, map: &Map) {
     for (key @ (id, replica), stopped) in node.damage.stopped.all() {
         let is_gone =
-            map.version() >= stopped.known_from && !last_copies::is_in_map(map, id, replica) && !is_new_child(map, id);
-        if is_gone && !last_copies::is_kept(&node.replicas, key) && destroy(&node.replicas, id, replica).await.is_ok() {
+            map.version() >= stopped.known_from && !donors::is_in_map(map, id, replica) && !is_new_child(map, id);
+        if is_gone && !donors::is_kept(&node.replicas, key) && destroy(&node.replicas, id, replica).await.is_ok() {
             node.replicas.forget_recovered(id, replica);
             node.damage.stopped.end_if(key, || true);
         }
@@ -64,7 +64,7 @@ async fn destroy(replicas: &Replicas, id: PartitionId, replica: ReplicaId) -> io
 
 /// Those of the `stored` replicas that no later map can give to a node.
 pub(crate) fn gone(map: &Map, mut stored: Vec<(PartitionId, ReplicaId)>) -> Vec<(PartitionId, ReplicaId)> {
-    stored.retain(|(id, replica)| !last_copies::is_in_map(map, *id, *replica));
+    stored.retain(|(id, replica)| !donors::is_in_map(map, *id, *replica));
     let ids = || map.partition_table().values().flat_map(Partition::replicas).map(|known| known.id);
     stored.retain(|(id, replica)| {
         ids().any(|known| known < *replica) && ids().any(|known| known > *replica) && !is_new_child(map, *id)

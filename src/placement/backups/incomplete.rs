@@ -33,7 +33,7 @@ pub struct Incomplete {
 }
 
 /// Begins a partition without rows, and marks it as closed.
-#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+#[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct BeginEmpty {
     #[prost(uint64, tag = "1")]
     pub(crate) partition: u64,
@@ -58,6 +58,9 @@ pub struct BeginEmpty {
     /// From feature level 8 on: the node has an old copy of the rows. The partition begins with these instead, and stays open.
     #[prost(bool, tag = "9")]
     pub has_old_copy: bool,
+    /// From feature level 8 on: the partition is split here, and only the upper half begins. The lower one still needs a recovery.
+    #[prost(bytes = "bytes", optional, tag = "10")]
+    pub split_at: Option<bytes::Bytes>,
 }
 
 /// The etcd from which a store is imported.

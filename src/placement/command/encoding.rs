@@ -48,7 +48,7 @@ impl Command {
                 let create = codec::encode(create);
                 NewCommand::CreateWithLeaderZones(messages::CreateWithLeaderZones { create, zones: zones.clone() })
             }
-            Self::BeginEmpty(asked) => NewCommand::BeginEmpty(*asked),
+            Self::BeginEmpty(asked) => NewCommand::BeginEmpty(asked.clone()),
             Self::Sweep(sweep) => NewCommand::Sweep(*sweep),
             _ => return codec::encode(self),
         };
@@ -72,7 +72,7 @@ impl Command {
             Self::ReportBackup(_) | Self::MarkKeyspace(_) | Self::RetireStore(_) => Level::FIFTH,
             Self::SetLeaderZones { .. } | Self::CreateWithLeaderZones { .. } => Level::FIFTH,
             Self::Sweep(_) => Level::SIXTH,
-            Self::BeginEmpty(asked) if asked.has_old_copy => Level::OLD_COPIES,
+            Self::BeginEmpty(asked) if asked.has_old_copy || asked.split_at.is_some() => Level::OLD_COPIES,
             Self::BeginEmpty(_) => BeginEmpty::LEVEL,
             _ => Level::FIRST,
         }

@@ -209,7 +209,7 @@ impl State {
             Command::CancelMerge { pair } => self.cancel_merge(pair, change),
             Command::ReportMerge { pair, bounds } => self.finish_merge(pair, bounds, true, change),
             Command::ReportMergeCancelled { pair, bounds } => self.finish_merge(pair, bounds, false, change),
-            Command::BeginEmpty(asked) => self.begin_empty(asked, change),
+            Command::BeginEmpty(asked) => self.begin_empty(&asked, change),
             Command::RecoverPartition(asked) => self.recover(asked, change),
             Command::RaiseFeatureLevel(to) => {
                 change.settings = to > self.map.feature_level();

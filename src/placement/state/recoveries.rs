@@ -9,7 +9,8 @@ use crate::{
     partition::{Partition, Phase},
     recovery::{BeginEmpty, INDEX_GAP, RECOVERIES_MAX, Recovery, TERM_GAP, obstacle},
 };
-use meridian_base::key::{Epoch, NodeId, PartitionId, Replica};
+use bytes::Bytes;
+use meridian_base::key::{Epoch, NodeId, PartitionId, Replica, Span};
 
 impl State {
     pub(super) fn recover(&mut self, asked: RecoverPartition, change: &mut ChangedIds) -> Answer {
@@ -27,18 +28,21 @@ impl State {
         Ok(self.continue_with(fresh, known, asked, change))
     }
 
-    pub(super) fn begin_empty(&mut self, asked: BeginEmpty, change: &mut ChangedIds) -> Answer {
-        if let Some(done) = self.recoveries.iter().find(|done| done.asked == asked.as_recovery(done.asked.survivor)) {
+    pub(super) fn begin_empty(&mut self, asked: &BeginEmpty, change: &mut ChangedIds) -> Answer {
+        if let Some(done) = self.begun_before(asked) {
             return Ok(Reply::Recovering { replica: done.fresh });
         }
 
-        let known = self.recoverable(PartitionId(asked.partition), asked.epoch())?;
+        let mut known = self.recoverable(PartitionId(asked.partition), asked.epoch())?;
         let node = NodeId(asked.node);
         if !self.map().standing_of(node).is_some_and(|standing| standing.is_present()) {
             return Err(Refusal::StepOutdated { partition: known.id, why: format!("{node} has left the cluster") });
         }
+        if let Some(at) = &asked.split_at {
+            known = self.split_lost(known, at, change)?;
+        }
 
-        self.mark_lost(&known, &asked);
+        self.mark_lost(&known, asked);
         if let Some(revision) = asked.revision {
             let name = self.map.keyspaces()[&known.keyspace].name.clone();
             self.map.policies.store_names.get_or_insert_default().raise(&name, known.keyspace, revision);
@@ -47,7 +51,31 @@ impl State {
 
         let survivor = self.fresh_replica(node);
         let fresh = if asked.has_old_copy { self.fresh_replica(node) } else { survivor };
-        Ok(self.continue_with(fresh, known, asked.as_recovery(survivor.id), change))
+        let recovery = RecoverPartition { partition: known.id, ..asked.as_recovery(survivor.id) };
+        Ok(self.continue_with(fresh, known, recovery, change))
+    }
+
+    /// The record of an earlier attempt of the same command.
+    fn begun_before(&self, asked: &BeginEmpty) -> Option<&Recovery> {
+        let whole = PartitionId(asked.partition);
+        let partition = match &asked.split_at {
+            Some(at) => self.map().locate(self.map().partition(whole)?.keyspace, at)?.id,
+            None => whole,
+        };
+        let as_recorded = |done: &Recovery| RecoverPartition { partition, ..asked.as_recovery(done.asked.survivor) };
+        self.recoveries.iter().find(|done| done.asked == as_recorded(done))
+    }
+
+    /// Splits a partition in the map alone. Returns the upper half, which the caller must give a member of its own.
+    fn split_lost(&mut self, mut lower: Partition, at: &Bytes, change: &mut ChangedIds) -> Result<Partition, Refusal> {
+        self.check_split_point(&lower, at)?;
+        self.check_partition_limit()?;
+
+        let span = Span::new(at.clone(), lower.span.end.replace(at.clone()));
+        lower.epoch.bounds += 1;
+        let upper = Partition { id: self.fresh_partition(), span: span.clone(), initial_span: span, ..lower.clone() };
+        self.put_partition(lower, change);
+        Ok(upper)
     }
 
     fn recoverable(&self, id: PartitionId, epoch: Epoch) -> Result<Partition, Refusal> {

@@ -32,28 +32,39 @@ impl State {
             let why = format!("decided at epoch {bounds} of its bounds, now it is {}", known.epoch.bounds);
             return Err(Refusal::StepOutdated { partition: id, why });
         }
+        self.check_split_point(&known, &at)?;
+        if !known.is_stable() {
+            return Err(Refusal::StepOutdated { partition: id, why: "another change of it is under way".to_owned() });
+        }
+        self.check_partition_limit()?;
+
+        let child = self.fresh_partition();
+        let members = known.target.iter().map(|replica| self.fresh_replica(replica.node)).collect();
+        self.put_partition(Partition { split: Some(PendingSplit { at, child, members }), ..known }, change);
+        Ok(Reply::Splitting { child })
+    }
+
+    pub(super) fn check_split_point(&self, known: &Partition, at: &Bytes) -> Result<(), Refusal> {
         let impossible =
-            |why: &str| Err(Refusal::SplitImpossible { partition: id, at: printable(&at), why: why.to_owned() });
-        if id == DRIVER {
+            |why: &str| Err(Refusal::SplitImpossible { partition: known.id, at: printable(at), why: why.to_owned() });
+        if known.id == DRIVER {
             return impossible("it is the placement driver's own");
         }
         if self.map().is_for_etcd(known.keyspace) {
             return impossible("etcd's API needs all its keys in one partition");
         }
-        if at <= known.span.start || !known.span.contains(&at) {
+        if *at <= known.span.start || !known.span.contains(at) {
             return impossible("that does not lie between its first and its last position");
         }
-        if !known.is_stable() {
-            return Err(Refusal::StepOutdated { partition: id, why: "another change of it is under way".to_owned() });
-        }
+        Ok(())
+    }
+
+    pub(super) fn check_partition_limit(&self) -> Result<(), Refusal> {
         if self.map().partition_table().len() >= limits::PARTITIONS_MAX {
             let what = "partitions".to_owned();
             return Err(Refusal::LimitReached { what, limit: limits::PARTITIONS_MAX as u64 });
         }
-        let child = self.fresh_partition();
-        let members = known.target.iter().map(|replica| self.fresh_replica(replica.node)).collect();
-        self.put_partition(Partition { split: Some(PendingSplit { at, child, members }), ..known }, change);
-        Ok(Reply::Splitting { child })
+        Ok(())
     }
 
     pub(super) fn finish_split(&mut self, id: PartitionId, child: PartitionId, change: &mut ChangedIds) -> Answer {

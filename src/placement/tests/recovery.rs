@@ -241,6 +241,32 @@ fn a_partition_that_continues_from_an_old_copy_is_incomplete_but_open() {
     assert!(state.recoveries_of(before.id)[0].what.contains("from an old copy"));
 }
 
+#[test]
+fn the_upper_half_of_a_lost_partition_continues_from_an_old_copy_by_itself() {
+    let (mut state, before) = whole();
+    state.apply(Command::RaiseFeatureLevel(Level::OLD_COPIES)).unwrap();
+    let at = Bytes::from_static(&[0, 0, 0, 0, 0, 0, 0, 9]);
+    let asked = BeginEmpty::new(state.map(), &before, before.members[0].node, 5_000);
+    let split_at = |at: &Bytes| {
+        Command::BeginEmpty(BeginEmpty { has_old_copy: true, split_at: Some(at.clone()), ..asked.clone() })
+    };
+    assert!(changes_nothing(&mut state, split_at(&before.span.start)).is_err());
+
+    let command = split_at(&at);
+    assert_eq!(Command::decode(&command.encode()).as_ref(), Ok(&command));
+    let answer = state.apply(command.clone());
+    assert_eq!(changes_nothing(&mut state, command), answer, "an attempt without an answer is repeated");
+
+    let state = State::decode(&state.encode()).unwrap();
+    let lower = state.map().partition(before.id).unwrap();
+    let upper = state.map().locate(before.keyspace, &at).unwrap();
+    assert_eq!(state.map().check(), Ok(()));
+    assert_eq!((&lower.members, lower.phase, &lower.span.end), (&before.members, before.phase, &Some(at)));
+    assert!(matches!(upper.phase, Phase::Recovering(..)) && upper.initial_span == upper.span, "{upper:?}");
+    assert!(state.recoveries_of(lower.id).is_empty());
+    assert!(state.recoveries_of(upper.id)[0].what.contains("from an old copy"));
+}
+
 /// Ends the pending change of a partition as a recovery does, and checks that the driver then accepts the recovery.
 fn recover_in_change(mut state: State, id: PartitionId, is_absorbed: bool) -> State {
     let Settled { partition, commands } = Settled::of(state.map(), id, is_absorbed).expect("known");

@@ -4,9 +4,14 @@ use super::Group;
 use crate::{
     Machine,
     replica::{purge::SNAPSHOT_DEADLINE, running::RunningReplica},
-    storage::{replay::PIECE_BYTES, stored::read_entries},
-    types::codec,
+    storage::{
+        machine::{LogPosition, position},
+        replay::PIECE_BYTES,
+        stored::read_entries,
+    },
+    types::{Payload, codec},
 };
+use bytes::Bytes;
 use meridian_base::key::{PartitionId, Replica};
 use meridian_env as env;
 use meridian_log::{Record, is_damage, snapshots::CHUNK_BYTES};
@@ -141,21 +146,38 @@ impl AnyGroup {
         }
     }
 
+    /// Visits the commands in the log after the index `applied`. They may never be committed.
+    ///
+    /// # Errors
+    /// When the log cannot be read.
+    pub async fn visit_commands(&self, applied: u64, visit: impl FnMut(LogPosition, Bytes)) -> io::Result<()> {
+        self.read_log(applied + 1, visit).await
+    }
+
     /// Reads the snapshot and the entries after it.
     async fn read_files(&self) -> io::Result<()> {
         let mut offset = 0;
         while env::blocking(|| self.scrub_snapshot(&mut offset))? {}
+        self.read_log(self.0.snapshots.stored_index() + 1, |_, _| ()).await
+    }
 
+    async fn read_log(&self, first: u64, mut visit: impl FnMut(LogPosition, Bytes)) -> io::Result<()> {
         let stored = self.0.log.indexes();
         let key = (self.id(), self.0.me.id);
-        let mut next = stored.start.max(self.0.snapshots.stored_index() + 1);
+        let mut next = stored.start.max(first);
         while next < stored.end {
             let entries = read_entries(&*self.0.hub.storage.engine, key, next..stored.end, PIECE_BYTES).await?;
             // They were purged or truncated meanwhile.
             if entries.is_empty() {
                 break;
             }
+
             next += entries.len() as u64;
+            for entry in entries {
+                if let Payload::Normal(command) = entry.payload {
+                    visit(position(Some(&entry.log_id)), command.0);
+                }
+            }
         }
         Ok(())
     }

@@ -12,9 +12,9 @@ use crate::{access::Sender, process::finished::PastChanges};
 use meridian_base::{
     error::{Error, Reason},
     feature::Level,
-    key::{NodeId, PartitionId},
+    key::{NodeId, PartitionId, Span, printable},
 };
-use meridian_node::{Node, RecoverySource, Survey, recover_partition, survey_partition};
+use meridian_node::{Node, RecoverySource, SourcedPart, Survey, recover_partition, survey_partition};
 use meridian_placement::{
     Command, Partition, Phase,
     backups::{Incomplete, MarkKeyspace, Marking, Part},
@@ -53,7 +53,7 @@ pub(crate) async fn partition(
             survivor: survey.choice.node().0,
             begins_empty: matches!(survey.choice, RecoverySource::Empty(_)),
             replicas: replicas(&survey),
-            losses: losses(&survey),
+            losses: losses(&survey, node.feature_level().get()),
             restore_commands,
         })
     };
@@ -91,7 +91,16 @@ fn way_back(node: &Node, sender: &Sender, survey: &Survey) -> (Vec<String>, Opti
         RecoverySource::Survivor(chosen) if was_being_filled(&survey.partition, chosen) => {
             (commands, Some(MarkKeyspace { name: keyspace.name.clone(), marking: Some(Marking::Lacks(mark)) }))
         }
-        RecoverySource::Survivor(_) => (vec![restores::copy_command(keyspace, &part, node.now_ms(), target)], None),
+        RecoverySource::Survivor(_) => {
+            let spans = survey.split_off.iter().map(|part| &part.span).chain(&survey.gaps);
+            let lacking = spans.map(|span| Part::new(keyspace.layout, span.clone())).collect();
+            let mark = Incomplete::lost(lacking, node.now_ms());
+
+            let mut commands = restores::commands(&map, &keyspace.name, &mark, target);
+            commands.push(restores::copy_command(keyspace, &part, node.now_ms(), target));
+            let marking = (!mark.parts.is_empty()).then_some(Marking::Lacks(mark));
+            (commands, marking.map(|marking| MarkKeyspace { name: keyspace.name.clone(), marking: Some(marking) }))
+        }
     }
 }
 
@@ -163,7 +172,37 @@ fn replicas(survey: &Survey) -> Vec<v1::SurveyedReplica> {
 }
 
 /// Describes what a recovery loses or may lose, with a line for each loss.
-fn losses(survey: &Survey) -> Vec<String> {
+fn losses(survey: &Survey, level: Level) -> Vec<String> {
+    let mut losses = losses_of_choice(survey);
+    for SourcedPart { span, node } in &survey.split_off {
+        losses.push(format!(
+            "the rows {} become a new partition, from an old copy on {node}; ALL writes since {node} last had these rows are lost, \
+             and rows that were deleted since then come back",
+            shown(span)
+        ));
+    }
+
+    let gaps = survey.gaps.iter().filter(|gap| **gap != survey.partition.span);
+    losses.extend(gaps.map(|gap| format!("ALL rows {} are lost, because no node in contact has them", shown(gap))));
+
+    let is_current =
+        matches!(survey.choice, RecoverySource::Survivor(chosen) if chosen.held.has_last_change(&survey.partition));
+    if level < Level::OLD_COPIES && !is_current {
+        let advice = "another node may have an old copy of these rows, which this cluster cannot use before its upgrade has \
+                      ended; to save it, stop that node and run `meridian backup create --data` first";
+        losses.push(advice.to_owned());
+    }
+    losses
+}
+
+fn shown(span: &Span) -> String {
+    let start = if span.start.is_empty() { "the start".to_owned() } else { printable(&span.start) };
+    let end = span.end.as_ref().map_or_else(|| "the end".to_owned(), |end| printable(end));
+    format!("from {start} to {end}")
+}
+
+/// The losses of the part that keeps the id of the partition.
+fn losses_of_choice(survey: &Survey) -> Vec<String> {
     let partition = &survey.partition;
     let id = partition.id;
     let given_up = || "all replicas are given up for good, even if their nodes come back with sound files".to_owned();
@@ -175,7 +214,7 @@ fn losses(survey: &Survey) -> Vec<String> {
         }
         RecoverySource::OldCopy(host) => {
             let source = format!(
-                "no replica of {id} has rows, so it continues from an old copy on {host}; ALL writes since {host} last had \
+                "{id} continues from an old copy on {host}, because no replica has newer rows; ALL writes since {host} last had \
                  these rows are lost, and rows that were deleted since then come back"
             );
             return vec![source, given_up(), format!("to get exactly the rows of a backup instead, stop {host} first")];
@@ -215,7 +254,8 @@ fn losses(survey: &Survey) -> Vec<String> {
              with an error"
         ));
     }
-    if held.bounds < partition.epoch.bounds && survey.settling.is_empty() && !held.has_rows_of_ancestor() {
+    let has_missed_change = held.bounds < partition.epoch.bounds && survey.settling.is_empty();
+    if has_missed_change && !held.has_rows_of_ancestor() && survey.split_off.is_empty() && survey.gaps.is_empty() {
         losses.push(format!("{node} has missed the last split or merge: rows that a merge has added are lost, unless {node} had them before"));
     }
     losses.extend(survey.settling.last().and_then(settled));

@@ -3,7 +3,7 @@
 use super::{
     backups::{json, ok},
     damage::{IN_LOG, IN_SNAPSHOT, assert_whole, filled, flip_in, place_of, until_doctor_says, verify},
-    fleet::{Fleet, PATIENCE},
+    fleet::{Fleet, PATIENCE, eventually},
     host::{page, run, shows},
     rescue::replicated,
 };
@@ -98,7 +98,7 @@ async fn no_recovery_stops_a_survivor_that_has_lost_files_and_its_advice_saves_t
     let mut fleet = Fleet::start(3, &[]).await;
     ok(&fleet, "keyspace create rows --replicas 1");
     ok(&fleet, "kv put k v --keyspace rows --deadline 60s");
-    let (id, hosts) = first_partition(&fleet, "rows").await;
+    let (id, hosts) = partition_at(&fleet, "rows", 0).await;
     let survivor = hosts[0];
     fs::remove_file(fleet.data(survivor).join("identity.json")).unwrap();
 
@@ -128,7 +128,7 @@ async fn a_directory_gives_the_rows_of_a_replica_that_a_missed_merge_has_removed
     fleet.healthy().await;
 
     // The balancer must leave both halves on the same nodes.
-    let (id, hosts) = first_partition(&fleet, "default").await;
+    let (id, hosts) = partition_at(&fleet, "default", 0).await;
     let others = || (0..5).filter(|index| !hosts.contains(index));
     for index in others() {
         ok(&fleet, &format!("node drain {} --deadline 60s", fleet.address(index)));
@@ -169,16 +169,45 @@ async fn a_partition_continues_from_the_old_copy_of_a_former_member() {
     assert_eq!(ok(&fleet, "kv dump"), "early\t1\n");
 }
 
-/// The id of the first partition of a keyspace, and the indexes of its nodes.
-async fn first_partition(fleet: &Fleet, keyspace: &str) -> (u64, Vec<usize>) {
+#[tokio::test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
+async fn the_halves_of_a_missed_merge_come_back_from_two_nodes() {
+    let mut fleet = Fleet::start(5, &[]).await;
+    ok(&fleet, "keyspace create rows --split-at m --deadline 60s");
+    fleet.healthy().await;
+    ok(&fleet, "kv put a in-the-left-half --keyspace rows --deadline 60s");
+    ok(&fleet, "kv put z in-the-right-half --keyspace rows --deadline 60s");
+
+    let (id, left) = partition_at(&fleet, "rows", 0).await;
+    let (_, right) = partition_at(&fleet, "rows", 1).await;
+    let only_in = |one: &[usize], other: &[usize]| *one.iter().find(|host| !other.contains(host)).unwrap();
+    let away = [only_in(&left, &right), only_in(&right, &left)];
+    for (host, text) in away.into_iter().zip(["in-the-left-half", "in-the-right-half"]) {
+        place_of(text, &fleet.data(host).join("log")).await;
+        fleet.terminate(host).await;
+    }
+
+    ok(&fleet, &format!("partition merge p{id} --deadline 60s"));
+    fleet.kill(left.into_iter().filter(|host| *host != away[0]));
+    away.into_iter().for_each(|host| fleet.start_node(host));
+
+    let recover = format!("partition recover p{id} --accept-data-loss --deadline 60s");
+    let said = eventually(PATIENCE, "the recovery", || async { run(&fleet, &recover) }).await;
+    assert!(said.contains("the rows from \"m\" to the end become a new partition, from an old copy"), "{said}");
+    fleet.follow(&fleet.advice("keyspace_incomplete", "keyspace accept-loss").await);
+    assert_eq!(ok(&fleet, "kv dump --keyspace rows"), "a\tin-the-left-half\nz\tin-the-right-half\n");
+}
+
+/// The id of a partition of a keyspace, and the indexes of its nodes.
+async fn partition_at(fleet: &Fleet, keyspace: &str, position: usize) -> (u64, Vec<usize>) {
     let admin = fleet.client().await.admin();
-    let first = admin.partitions(keyspace).await.unwrap().partitions.remove(0);
+    let found = admin.partitions(keyspace).await.unwrap().partitions.remove(position);
     let nodes = ids(fleet).await;
     let index_of = |node| {
         let (address, ..) = nodes.iter().find(|(_, id, _)| *id == node).unwrap();
         fleet.addresses().iter().position(|other| other == address).unwrap()
     };
-    (first.id, first.replicas.iter().map(|replica| index_of(replica.node)).collect())
+    (found.id, found.replicas.iter().map(|replica| index_of(replica.node)).collect())
 }
 
 /// Kills the node with the only replica of the first partition of `rows`, and begins its partitions empty.

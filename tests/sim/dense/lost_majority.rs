@@ -1,7 +1,7 @@
 //! The ending of a dense plan in which losses stay: two members of a partition are lost for good, in or after a split or a merge.
 //!
 //! An operator then does what the doctor says, with the real survey. Afterwards every partition must serve, and have each row that
-//! the disk of a surviving member had, or of a former one.
+//! the disk of a surviving node had.
 
 use super::{
     Subject,
@@ -51,6 +51,9 @@ pub(crate) struct LostMajority {
     /// Whether such a survivor is also removed from the members, so that it has only an old copy.
     #[serde(default)]
     pub(crate) is_replaced: bool,
+    /// Whether the second partition is on another node in place of such a survivor, and that node is down, too.
+    #[serde(default)]
+    pub(crate) are_halves_apart: bool,
     /// Where a node crashes during the recoveries.
     pub(crate) crashes_at: Option<Named>,
     /// Whether the operator recovers the partitions from right to left, where the doctor lists several.
@@ -66,12 +69,14 @@ impl LostMajority {
 
         // Members cannot change in the middle of a split or merge.
         let is_replaced = stream(seed, "old copy").random_bool(0.15);
+        let are_halves_apart = merges && stream(seed, "halves apart").random_bool(0.4);
         Self {
             merges,
             lost_at: (rng.random_bool(0.8) && !is_replaced).then_some(lost_at),
             survivor: rng.random_range(0..3),
-            is_away: rng.random_bool(0.4) || is_replaced,
+            is_away: rng.random_bool(0.4) || is_replaced || are_halves_apart,
             is_replaced,
+            are_halves_apart,
             crashes_at: rng.random_bool(0.6).then_some(crashes_at),
             goes_backwards: rng.random_bool(0.5),
         }
@@ -81,8 +86,12 @@ impl LostMajority {
         let first = fill(world).await;
         let members: Vec<u64> = first.members.iter().map(|member| member.node.0).collect();
         let survivor = members[self.survivor];
-        if self.is_away {
-            world.crash(survivor, Lose::All).await;
+        let mut away = Vec::from_iter(self.is_away.then_some(survivor));
+        if self.is_away && self.are_halves_apart {
+            away.push(move_second(world, &first, survivor).await);
+        }
+        for n in &away {
+            world.crash(*n, Lose::All).await;
         }
 
         let held = self.change(world, first.id, &members).await;
@@ -96,11 +105,11 @@ impl LostMajority {
             world.retire(*n).await;
         }
         drop(held);
-        if self.is_away {
-            world.restart(survivor);
+        for n in &away {
+            world.restart(*n);
         }
 
-        let owed = owed_keys(world, copies, survivor).await;
+        let owed = owed_keys(world, copies, survivor, &away).await;
         let crashing = self.crashes_at.map(|at| spawn(crash_once(world.clone(), at)));
         match self.follow_doctor(world).await {
             Ok(found) => {
@@ -188,6 +197,32 @@ async fn fill(world: &World) -> Partition {
     world.map().expect("nodes run").partition(world.partition_of(KEYSPACE)).expect("it was made").clone()
 }
 
+/// Moves the second partition to the nodes of the first, with another node in place of `survivor`. Returns that node.
+async fn move_second(world: &World, first: &Partition, survivor: u64) -> u64 {
+    let other =
+        world.running().into_iter().find(|n| first.replica_on(NodeId(*n)).is_none()).expect("there are five nodes");
+    let shared = first.members.iter().map(|member| member.node).filter(|node| node.0 != survivor);
+    let nodes: Vec<NodeId> = shared.chain([NodeId(other)]).collect();
+
+    // The balancer may undo the move.
+    let until = Instant::now() + DEADLINE;
+    while Instant::now() < until {
+        let map = world.map().expect("nodes run");
+        let second = map.locate(first.keyspace, SECOND_AT.as_bytes()).expect("it tiles");
+        if second.is_stable() && nodes.iter().all(|node| second.replica_on(*node).is_some()) {
+            world.count("lost-majority/halves-apart");
+            break;
+        }
+        if second.is_stable() {
+            let step =
+                Command::Step(Step::SetTarget { partition: second.id, epoch: second.epoch, nodes: nodes.clone() });
+            let _asked_again = world.on(other, world.node(other).driver().execute(&step, until)).await;
+        }
+        sleep(Duration::from_millis(5)).await;
+    }
+    other
+}
+
 /// Takes a node out of the partitions that have no pending change. The planner adds another member at once, which may get the rows.
 async fn remove_member(world: &World, keyspace: KeyspaceId, n: u64) {
     let map = world.map().expect("nodes run");
@@ -213,8 +248,8 @@ async fn remove_member(world: &World, keyspace: KeyspaceId, n: u64) {
     }
 }
 
-/// The keys whose rows are on the disk of `survivor`, or of another node that survives and has a replica of their partition.
-async fn owed_keys(world: &World, copies: &Copies, survivor: u64) -> Vec<&'static str> {
+/// The keys whose rows are on the disk of a node that survives. The nodes in `away` have just started.
+async fn owed_keys(world: &World, copies: &Copies, survivor: u64, away: &[u64]) -> Vec<&'static str> {
     let mut disks = Vec::new();
     for n in world.running() {
         // A node that was no member may have deleted the right half of a merge before the loss, when a quorum had its rows.
@@ -226,11 +261,19 @@ async fn owed_keys(world: &World, copies: &Copies, survivor: u64) -> Vec<&'stati
     // A report that was under way may still change the map.
     sleep(Duration::from_secs(3)).await;
     let map = world.map().expect("three nodes run");
+
+    // A node without a replica may have had a quorum's answer just before the loss. It has acted on that by now.
+    let mut later = Vec::new();
+    for n in world.running() {
+        later.extend(copies.of(&durable(world, n)).await);
+    }
+
     let keyspace = map.keyspace_by_name(KEYSPACE).expect("it was made").id;
     let is_owed = |key: &&str| {
         let owner = map.locate(keyspace, &Bytes::copy_from_slice(key.as_bytes())).expect("it tiles");
-        let mut of_members = disks.iter().filter(|(node, _)| node.0 == survivor || owner.replica_on(*node).is_some());
-        of_members.any(|(_, copies)| copies.iter().any(|copy| copy.has(keyspace, key.as_bytes())))
+        let keeps_all = |node: NodeId| node.0 == survivor || away.contains(&node.0) || owner.replica_on(node).is_some();
+        let at_loss = disks.iter().filter(|(node, _)| keeps_all(*node)).flat_map(|(_, copies)| copies);
+        at_loss.chain(&later).any(|copy| copy.has(keyspace, key.as_bytes()))
     };
 
     let owed: Vec<_> = KEYS.into_iter().filter(is_owed).collect();

@@ -180,6 +180,8 @@ fn survey(world: &World, partition: Partition, survivor: Replica) -> Option<Surv
         settling: Vec::new(),
         replies: BTreeMap::new(),
         choice: RecoverySource::Survivor(Survivor { survivor, held, term: status.term }),
+        split_off: Vec::new(),
+        gaps: Vec::new(),
     })
 }
 

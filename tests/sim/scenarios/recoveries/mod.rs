@@ -1,18 +1,21 @@
 //! A partition whose quorum is lost for good is recovered from the remaining replica, even if that node crashes
 //! meanwhile.
 
+pub(crate) mod halves;
+
 use crate::{
     client::{DEADLINE, Level, Writer, ask, get},
     dense::lost_majority::findings,
     faults::{Way, absences::Updates},
     world::{PATIENCE, Settings, World, eventually, simulate},
 };
+use bytes::Bytes;
 use meridian_base::key::{Layout, NodeId, PartitionId};
 use meridian_log::{LogCursor, LogEngine as _, NodeMeta as _, memory::Lose, snapshots::SnapshotStore as _};
 use meridian_node::{SplitAt, merge_partitions, recover_partition, split_partition, survey_partition};
 use meridian_placement::{Command, Partition, Phase, SplitPoints, Step, diagnosis::Kind};
 use meridian_proto::{op::Op, v1};
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 use tokio::time::{Instant, sleep};
 
 crate::scenarios! {
@@ -24,7 +27,7 @@ crate::scenarios! {
     a_replica_that_has_missed_a_merge_is_repaired_before_it_stops,
     a_node_that_was_replaced_while_it_was_down_has_the_last_copy,
     an_old_copy_of_the_right_half_of_a_merge_is_recovered,
-    an_old_copy_is_removed_when_a_member_returns,
+    an_old_copy_is_removed_only_when_a_quorum_returns,
     a_recovery_waits_for_a_slow_node_with_an_old_copy,
     a_recovery_waits_for_a_slow_member_with_more_rows,
     the_doctor_names_a_node_that_cannot_keep_an_old_copy,
@@ -324,7 +327,7 @@ fn an_old_copy_of_the_right_half_of_a_merge_is_recovered() {
     });
 }
 
-fn an_old_copy_is_removed_when_a_member_returns() {
+fn an_old_copy_is_removed_only_when_a_quorum_returns() {
     simulate(1, Settings::default(), async |world| {
         let id = fill(&world, 7).await;
         let former = members(&world, id)[0];
@@ -339,6 +342,10 @@ fn an_old_copy_is_removed_when_a_member_returns() {
         assert!(world.node(former).partition(id).is_none() && !is_destroyed());
 
         world.restart(members(&world, id)[0]);
+        sleep(4 * SETTLED_AFTER).await;
+        assert!(!is_destroyed());
+
+        world.restart(members(&world, id)[1]);
         eventually("the removal", || is_destroyed().then_some(()).ok_or_else(|| "it is stored".to_owned())).await;
     });
 }
@@ -465,43 +472,67 @@ async fn strand_an_entry(world: &World, id: PartitionId, leader: u64) -> u64 {
     group.applied().index
 }
 
+fn middle() -> Bytes {
+    format!("{:02}", ROWS / 2).into()
+}
+
 /// Splits the rows in the middle. Returns the child.
 async fn split(world: &World, id: PartitionId, absent: u64) -> PartitionId {
     let (via, node) = other_node(world, absent);
-    let at = SplitAt::Position(format!("{:02}", ROWS / 2).into());
+    let at = SplitAt::Position(middle());
     world.on(via, split_partition(&node, id, at, Instant::now() + 5 * DEADLINE)).await.unwrap();
     sleep(SETTLED_AFTER).await;
     *world.map().unwrap().partition_table().keys().last().unwrap()
 }
 
 async fn move_and_lose(world: &World, ids: &[PartitionId], absent: u64) {
-    for n in move_away(world, ids, absent).await {
+    let hosts = move_away(world, ids, absent).await;
+
+    // The former members that run hear from the new ones, and destroy their replicas.
+    sleep(Duration::from_millis(50)).await;
+    assert!(ids.iter().all(|id| members(world, *id) == hosts));
+    for n in hosts {
         world.crash(n, Lose::All).await;
     }
 }
 
 /// Moves partitions to three nodes without which the placement driver has a quorum. Returns these.
 async fn move_away(world: &World, ids: &[PartitionId], absent: u64) -> Vec<u64> {
-    let driver = members(world, meridian_base::key::DRIVER);
-    let mut hosts = world.running();
+    let mut hosts = hosts_beside_driver(world);
     hosts.retain(|n| *n != absent);
-    hosts.sort_by_key(|n| driver.contains(n));
     hosts.truncate(3);
 
-    let nodes: Vec<NodeId> = hosts.iter().copied().map(NodeId).collect();
+    let moves: Vec<_> = ids.iter().map(|id| (*id, hosts.clone())).collect();
+    move_to(world, &moves, absent).await;
+    hosts
+}
+
+/// The running nodes, with the members of the placement driver last.
+fn hosts_beside_driver(world: &World) -> Vec<u64> {
+    let driver = members(world, meridian_base::key::DRIVER);
+    let mut hosts = world.running();
+    hosts.sort_by_key(|n| driver.contains(n));
+    hosts
+}
+
+/// Returns when each of the partitions has these members.
+async fn move_to(world: &World, moves: &[(PartitionId, Vec<u64>)], absent: u64) {
+    let is_done =
+        |id: PartitionId, hosts: &[u64]| BTreeSet::from_iter(&members(world, id)) == BTreeSet::from_iter(hosts);
     let give_up = Instant::now() + PATIENCE;
+
     // The balancer may undo a move.
-    while let Some(&partition) = ids.iter().find(|id| members(world, **id) != hosts) {
-        let known = world.map().unwrap().partition(partition).unwrap().clone();
+    while let Some((partition, hosts)) = moves.iter().find(|(id, hosts)| !is_done(*id, hosts)) {
+        let known = world.map().unwrap().partition(*partition).unwrap().clone();
         assert!(Instant::now() < give_up, "{hosts:?}: {known:?}");
         if known.is_stable() {
-            let step = Command::Step(Step::SetTarget { partition, epoch: known.epoch, nodes: nodes.clone() });
+            let nodes = hosts.iter().copied().map(NodeId).collect();
+            let step = Command::Step(Step::SetTarget { partition: *partition, epoch: known.epoch, nodes });
             let (via, node) = other_node(world, absent);
             let _asked_again = world.on(via, node.driver().execute(&step, Instant::now() + DEADLINE)).await;
         }
         sleep(Duration::from_millis(5)).await;
     }
-    hosts
 }
 
 /// Recovers a partition, in less time than a scrub needs to find damage.
