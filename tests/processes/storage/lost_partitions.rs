@@ -173,20 +173,11 @@ async fn a_partition_continues_from_the_old_copy_of_a_former_member() {
 #[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn the_halves_of_a_missed_merge_come_back_from_two_nodes() {
     let mut fleet = Fleet::start(5, &[]).await;
-    ok(&fleet, "keyspace create rows --split-at m --deadline 60s");
-    fleet.healthy().await;
-    ok(&fleet, "kv put a in-the-left-half --keyspace rows --deadline 60s");
-    ok(&fleet, "kv put z in-the-right-half --keyspace rows --deadline 60s");
+    let away = stop_a_host_of_each_half(&mut fleet).await;
+    let rows = ok(&fleet, "kv dump --keyspace rows --deadline 60s");
+    assert_eq!(rows.lines().count(), 2);
 
     let (id, left) = partition_at(&fleet, "rows", 0).await;
-    let (_, right) = partition_at(&fleet, "rows", 1).await;
-    let only_in = |one: &[usize], other: &[usize]| *one.iter().find(|host| !other.contains(host)).unwrap();
-    let away = [only_in(&left, &right), only_in(&right, &left)];
-    for (host, text) in away.into_iter().zip(["in-the-left-half", "in-the-right-half"]) {
-        place_of(text, &fleet.data(host).join("log")).await;
-        fleet.terminate(host).await;
-    }
-
     ok(&fleet, &format!("partition merge p{id} --deadline 60s"));
     fleet.kill(left.into_iter().filter(|host| *host != away[0]));
     away.into_iter().for_each(|host| fleet.start_node(host));
@@ -195,7 +186,39 @@ async fn the_halves_of_a_missed_merge_come_back_from_two_nodes() {
     let said = eventually(PATIENCE, "the recovery", || async { run(&fleet, &recover) }).await;
     assert!(said.contains("the rows from \"m\" to the end become a new partition, from an old copy"), "{said}");
     fleet.follow(&fleet.advice("keyspace_incomplete", "keyspace accept-loss").await);
-    assert_eq!(ok(&fleet, "kv dump --keyspace rows"), "a\tin-the-left-half\nz\tin-the-right-half\n");
+    assert_eq!(ok(&fleet, "kv dump --keyspace rows"), rows);
+}
+
+/// Creates the keyspace `rows` with a row in each of two partitions. For each, stops a node that has only this one.
+async fn stop_a_host_of_each_half(fleet: &mut Fleet) -> [usize; 2] {
+    let hosts = async |fleet: &Fleet| [partition_at(fleet, "rows", 0).await.1, partition_at(fleet, "rows", 1).await.1];
+    let only_in = |one: &[usize], other: &[usize]| one.iter().copied().find(|host| !other.contains(host));
+
+    // The ring may put both on the same nodes, and the balancer may move them while all their members run.
+    for attempt in 0..30 {
+        ok(fleet, "keyspace create rows --split-at m --deadline 60s");
+        fleet.healthy().await;
+        let texts = ["a", "z"].map(|key| {
+            let text = format!("row-{key}-of-attempt-{attempt}");
+            ok(fleet, &format!("kv put {key} {text} --keyspace rows --deadline 60s"));
+            text
+        });
+
+        let [left, right] = hosts(fleet).await;
+        if let (Some(of_left), Some(of_right)) = (only_in(&left, &right), only_in(&right, &left)) {
+            let away = [of_left, of_right];
+            for (host, text) in away.into_iter().zip(texts) {
+                place_of(&text, &fleet.data(host).join("log")).await;
+                fleet.terminate(host).await;
+            }
+            if left.len() == 3 && right.len() == 3 && hosts(fleet).await == [left, right] {
+                return away;
+            }
+            away.into_iter().for_each(|host| fleet.start_node(host));
+        }
+        ok(fleet, "keyspace drop rows --now --deadline 60s");
+    }
+    panic!("the halves never stayed on different nodes");
 }
 
 /// The id of a partition of a keyspace, and the indexes of its nodes.
