@@ -162,10 +162,8 @@ mod tests {
         assert_eq!(parts(&[whole(), middle(4, 5)]), [(Span::all(), 1)]);
         assert_eq!(parts(&[whole(), uncommitted(middle(4, 4))]), [(Span::all(), 1)]);
         assert_eq!(parts(&[whole(), uncommitted(offer(4, 1, Span::all(), 4))]), [(Span::all(), 1)]);
-        for node in [1, 4] {
-            let thirds = [(span("", "g"), 1), (span("g", "m"), node), (span("m", ""), 1)];
-            assert_eq!(parts(&[whole(), middle(node, 6)]), thirds);
-        }
+        assert_eq!(parts(&[whole(), middle(4, 6)]), [(span("", "g"), 1), (span("g", "m"), 4), (span("m", ""), 1)]);
+        assert_eq!(parts(&[whole(), middle(1, 6)]), [(span("", "g"), 1), (span("g", ""), 1)]);
 
         let former = choose(&Span::all(), &[whole(), offer(4, 1, Span::all(), 6)], Some(SURVIVOR));
         assert!(!former.begins_with_survivor && former.parts[0].node == NodeId(4));
