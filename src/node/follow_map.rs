@@ -172,7 +172,7 @@ pub(super) async fn run(node: Weak<Node>, mut map: Arc<Map>, stored: VecDeque<st
 /// Secures the rows that this node would lose by following the map `new` in place of `old`. The error is the pause before the next try.
 async fn prepare_for(
     node: &Arc<Node>,
-    old: &Map,
+    old: &Arc<Map>,
     new: &Map,
     behind_since: &mut Option<Instant>,
 ) -> Result<(), Duration> {
@@ -181,7 +181,7 @@ async fn prepare_for(
     }
 
     // One list serves both steps. A donor that only the second one found might not be durable.
-    let removed = last_copies::removed_donors(node, old, new).await;
+    let removed = while_following(node, old, last_copies::removed_donors(node, old, new)).await;
     if !still_needed::can_follow(node, &removed, new) {
         if behind_since.get_or_insert_with(Instant::now).elapsed() > children::durable_deadline(node) {
             still_needed::leave_unwritten_children(node, new);
@@ -192,13 +192,26 @@ async fn prepare_for(
     *behind_since = None;
     still_needed::end_report(node);
 
-    let kept = last_copies::keep_removed(node, removed, old, new).await;
+    let kept = while_following(node, old, last_copies::keep_removed(node, removed, old, new)).await;
     let error = kept.err().map(|error| format!("the map waits until a removed replica can be kept: {error}"));
     node.damage.keeping_error.lock().clone_from(&error);
     error.map_or(Ok(()), |error| {
         tracing::error!("{error}");
         Err(RETRY_EVERY)
     })
+}
+
+/// Goes on following `map` during a step that may take seconds. Clients wait until the child of a split is opened.
+async fn while_following<T>(node: &Arc<Node>, map: &Arc<Map>, step: impl Future<Output = T>) -> T {
+    tokio::pin!(step);
+    loop {
+        tokio::select! {
+            biased;
+            done = &mut step => return done,
+            () = node.follow_map.notified() => {}
+        }
+        let _followed_again_after_the_step = follow(node, map).await;
+    }
 }
 
 /// Saves the map and makes the replicas on this node match it. False if something must be tried again.
@@ -227,10 +240,6 @@ async fn follow(node: &Arc<Node>, map: &Arc<Map>) -> bool {
 async fn keeps_replicas(node: &Node, map: &Map) -> bool {
     if map.version() == 0 || node.is_stopping() || node.lost_files().is_some() {
         return false;
-    }
-    // Asking the members would delay the newer map.
-    if node.routing.map().version() > map.version() {
-        return true;
     }
     last_copies::remove_unneeded(node, map).await.unwrap_or_else(|error| {
         tracing::error!(%error, "the kept replicas were not removed");

@@ -71,7 +71,7 @@ async fn is_confirmed(node: &Node, partition: &placement::Partition) -> bool {
     };
     let answers: FuturesUnordered<_> = reachable.into_iter().map(confirms).collect();
 
-    // The node follows no map meanwhile, so it waits neither for the other members nor for long.
+    // A new map waits meanwhile, so this node waits neither for the other members nor for long.
     let confirmations = answers.filter(|confirms| ready(*confirms)).take(quorum).count();
     timeout(SURVEY_DEADLINE, confirmations).await == Ok(quorum)
 }
@@ -145,9 +145,20 @@ pub(crate) async fn remove_unneeded(node: &Node, map: &Map) -> io::Result<bool> 
         let is_running = node.partition(id).is_some_and(|here| here.group().replica().id == replica);
         (is_running || is_in_map(map, id, replica) || is_needed(node, map, &donor).await, donor)
     };
+
+    // The answers can take a second. A new map or the child of a split goes first.
+    let judged = tokio::select! {
+        biased;
+        judged = join_all(donors::kept(replicas)?.into_iter().map(judge)) => judged,
+        () = node.follow_map.notified() => {
+            node.follow_map.notify_one();
+            return Ok(true);
+        }
+    };
+
     let mut left = Vec::new();
     let mut unneeded = Vec::new();
-    for (stays, donor) in join_all(donors::kept(replicas)?.into_iter().map(judge)).await {
+    for (stays, donor) in judged {
         if stays { left.push(donor) } else { unneeded.push(donor.key()) }
     }
 

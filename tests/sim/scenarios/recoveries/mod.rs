@@ -28,6 +28,7 @@ crate::scenarios! {
     a_node_that_was_replaced_while_it_was_down_has_the_last_copy,
     an_old_copy_of_the_right_half_of_a_merge_is_recovered,
     an_old_copy_is_removed_only_when_a_quorum_returns,
+    a_split_does_not_wait_for_the_confirmation_of_a_move,
     a_recovery_waits_for_a_slow_node_with_an_old_copy,
     a_recovery_waits_for_a_slow_member_with_more_rows,
     the_doctor_names_a_node_that_cannot_keep_an_old_copy,
@@ -347,6 +348,31 @@ fn an_old_copy_is_removed_only_when_a_quorum_returns() {
 
         world.restart(members(&world, id)[1]);
         eventually("the removal", || is_destroyed().then_some(()).ok_or_else(|| "it is stored".to_owned())).await;
+    });
+}
+
+fn a_split_does_not_wait_for_the_confirmation_of_a_move() {
+    simulate(1, Settings::default(), async |world| {
+        let left = fill(&world, 7).await;
+        let right = split(&world, left, 0).await;
+        let hosts = world.running();
+        let former = hosts[0];
+        move_to(&world, &[(left, hosts[..3].to_vec()), (right, hosts[..3].to_vec())], 0).await;
+        hosts.iter().for_each(|n| world.withheld().begin(*n, Updates::Surveys));
+        move_to(&world, &[(right, hosts[1..4].to_vec())], 0).await;
+
+        // The node asks before it stops its replica, and again when it has kept it.
+        for (pause_ms, at) in [(50, "04"), (900, "02")] {
+            sleep(Duration::from_millis(pause_ms)).await;
+            let (via, node) = other_node(&world, former);
+            let began = Instant::now();
+            world.on(via, split_partition(&node, left, SplitAt::Position(at.into()), began + DEADLINE)).await.unwrap();
+            sleep(Duration::from_millis(100)).await;
+
+            let child = *node.routing().map().partition_table().keys().last().unwrap();
+            assert!(world.node(former).partition(child).is_some(), "at {at}");
+            assert!(began.elapsed() < Duration::from_millis(500), "at {at}: {:?}", began.elapsed());
+        }
     });
 }
 
