@@ -108,7 +108,10 @@ pub(crate) async fn removed_donors(node: &Node, old: &Map, new: &Map) -> Vec<Don
     let removed: Vec<Donor> =
         old.partitions_on(node.id()).filter(is_removed).filter_map(|known| Donor::running(node, known)).collect();
 
-    let if_needed = async |donor: Donor| {
+    let if_needed = async |applied: Donor| {
+        // Its log may have a merge, and with it rows of other owners. If the log cannot be read, the replica stays.
+        let Ok(donor) = applied.clone().with_unapplied(node).await else { return Some(applied) };
+
         // Followers often hear of a split or merge a moment after the map. They need nothing while their leader lives.
         let mut owners = owners(new, &donor);
         owners.retain(|owner| owner.id == donor.key().0 || !is_led(node, owner));
@@ -162,6 +165,10 @@ pub(crate) async fn remove_unneeded(node: &Node, map: &Map) -> io::Result<bool> 
         if stays { left.push(donor) } else { unneeded.push(donor.key()) }
     }
 
+    for (id, _) in &unneeded {
+        points::pass(Point::ReplicaDestroying, *id).await;
+    }
+
     // The list never names a destroyed replica. After a crash in between, the files are removed as leftovers.
     if !unneeded.is_empty() {
         donors::set_kept(replicas, &left)?;
@@ -170,6 +177,7 @@ pub(crate) async fn remove_unneeded(node: &Node, map: &Map) -> io::Result<bool> 
         tracing::info!(partition = %id, %replica, "the rows of a kept replica are no longer needed; it is destroyed");
         raft::destroy_stored(&replicas.raft.storage, id, replica).await?;
         replicas.forget_recovered(id, replica);
+        points::pass(Point::ReplicaDestroyed, id).await;
     }
     Ok(!left.is_empty())
 }

@@ -25,6 +25,7 @@ use tokio::{
 crate::scenarios! {
     the_halves_of_a_missed_merge_are_recovered_from_two_nodes,
     a_merge_that_the_survivor_has_not_applied_beats_an_old_copy,
+    a_removed_replica_is_kept_for_a_merge_that_it_has_not_applied,
     old_copies_of_two_halves_are_recovered_from_two_nodes,
     a_newer_half_on_another_node_beats_the_rows_of_the_survivor,
     a_child_in_the_log_of_the_survivor_is_recovered_after_it_was_merged_back,
@@ -73,6 +74,28 @@ fn a_merge_that_the_survivor_has_not_applied_beats_an_old_copy() {
         has_all(&world, survivor).await.unwrap();
         assert_has_late_row(&world, survivor).await;
         assert_eq!(world.map().unwrap().policies().incomplete().count(), 0);
+    });
+}
+
+fn a_removed_replica_is_kept_for_a_merge_that_it_has_not_applied() {
+    simulate(1, Settings::default(), async |world| {
+        let halves = Halves::apart(&world).await;
+        let Halves { left, left_host: former, .. } = halves;
+        leave_unapplied(&world, left, former, Point::MergeStateReceived, halves.merge(&world)).await;
+        sleep(SETTLED_AFTER).await;
+
+        // The owner of its applied rows has a quorum. The owner of the merged ones is lost.
+        let right = split(&world, left, former).await;
+        let mut hosts = hosts_beside_driver(&world);
+        hosts.retain(|n| *n != former);
+        let (lost, staying) = hosts.split_at(3);
+        move_to(&world, &[(left, staying.to_vec()), (right, lost.to_vec())], former).await;
+        sleep(Duration::from_millis(50)).await;
+        crash_members(&world, right, former).await;
+        world.heal();
+
+        recover_soon(&world, right).await;
+        has_all(&world, former).await.unwrap();
     });
 }
 
