@@ -166,8 +166,8 @@ impl Kind {
         }
     }
 
-    /// Whether a frame of this kind, with a body of this length, takes another lane when its own is backed up. Elections, reads or
-    /// the keys of a split wait for such frames, or a node counts as down without them.
+    /// Whether a frame of this kind, with a body of this length, takes another lane when its own is backed up. Elections, reads,
+    /// recoveries or the keys of a split wait for such frames, or a node counts as down without them.
     #[must_use]
     pub const fn is_urgent(self, bytes: usize) -> bool {
         // The change for a split has some hundred bytes. A whole map would delay the heartbeats.
@@ -189,6 +189,7 @@ impl Kind {
                 | Self::ReadIndex
                 | Self::LeadershipCheck
                 | Self::LeadershipChecks
+                | Self::Survey
         )
     }
 

@@ -15,6 +15,7 @@ use meridian_log::{LogCursor, LogEngine as _, NodeMeta as _, memory::Lose, snaps
 use meridian_node::{SplitAt, merge_partitions, recover_partition, split_partition, survey_partition};
 use meridian_placement::{Command, Partition, Phase, SplitPoints, Step, diagnosis::Kind};
 use meridian_proto::{op::Op, v1};
+use meridian_transport::memory::Shape;
 use std::{collections::BTreeSet, time::Duration};
 use tokio::time::{Instant, sleep};
 
@@ -28,6 +29,7 @@ crate::scenarios! {
     a_node_that_was_replaced_while_it_was_down_has_the_last_copy,
     an_old_copy_of_the_right_half_of_a_merge_is_recovered,
     an_old_copy_is_removed_only_when_a_quorum_returns,
+    a_full_link_does_not_delay_the_confirmation_of_a_move,
     a_split_does_not_wait_for_the_confirmation_of_a_move,
     a_recovery_waits_for_a_slow_node_with_an_old_copy,
     a_recovery_waits_for_a_slow_member_with_more_rows,
@@ -348,6 +350,32 @@ fn an_old_copy_is_removed_only_when_a_quorum_returns() {
 
         world.restart(members(&world, id)[1]);
         eventually("the removal", || is_destroyed().then_some(()).ok_or_else(|| "it is stored".to_owned())).await;
+    });
+}
+
+fn a_full_link_does_not_delay_the_confirmation_of_a_move() {
+    const BYTES_PER_S: usize = 100_000;
+
+    simulate(1, Settings::default(), async |world| {
+        let (id, former) = leave_an_old_copy(&world).await;
+        world.restart(former);
+        sleep(2 * SETTLED_AFTER).await;
+        let is_stored = || world.disk(former).recover().unwrap().iter().any(|(key, it)| key.0 == id && !it.tombstone);
+        assert!(is_stored());
+
+        for n in members(&world, id) {
+            world.restart(n);
+            let shape = Shape { bytes_per_s: BYTES_PER_S as u64, ..Shape::default() };
+            world.network().shape(NodeId(former), NodeId(n), shape);
+        }
+
+        // Frames for a minute wait before each question.
+        for n in members(&world, id).into_iter().flat_map(|n| [n; 60]) {
+            let ballast = vec![0; BYTES_PER_S].into();
+            world.node(former).endpoint().cast(NodeId(n), meridian_transport::Kind::LoadReport, ballast).unwrap();
+        }
+        sleep(4 * SETTLED_AFTER).await;
+        assert!(!is_stored());
     });
 }
 
