@@ -5,7 +5,7 @@
 //!
 //! Senders of long frames wait for room in a window ([`Link::room`]), which all groups share. The window is twice what
 //! the link carries in a round trip. So the rate can double in each round trip until the link is full, and from then on
-//! a frame waits for about one round trip.
+//! a frame waits for about one round trip. A long message leaves in [portions](Link::portion_bytes), so that senders take turns.
 //!
 //! Safety does not depend on these figures: they decide when frames are sent and how long callers wait.
 
@@ -30,6 +30,16 @@ const BACKED_UP_BYTES: u64 = 2 * REPORT_BYTES;
 pub const SHORT_FRAME_BYTES: usize = 8 << 10;
 /// The smallest and the largest window. Clients' requests may use the other half of a lane's queue.
 const WINDOW_BYTES: (u64, u64) = (256 << 10, 12 << 20);
+/// The smallest window of a thin link has this time. Clients' requests wait behind it, and 256 KiB can take seconds.
+const THIN_WINDOW_TIME: Duration = Duration::from_millis(250);
+/// It leaves the lane backed up, so that the rate is still measured.
+const THIN_WINDOW_BYTES_MIN: u64 = 2 * BACKED_UP_BYTES;
+/// A portion has the bytes that the link carries in this time.
+const PORTION_TIME: Duration = Duration::from_millis(100);
+/// The smallest portion on a full link.
+pub const PORTION_BYTES_MIN: usize = 32 << 10;
+/// The smallest portion on other links. Their rate may be unknown, or too low after a stall.
+const UNFILLED_PORTION_BYTES_MIN: usize = 128 << 10;
 /// Added to the round trip for the window, because a busy node is late with its reports.
 const WINDOW_SLACK: Duration = Duration::from_millis(20);
 /// The window for snapshots is at least this many times the bytes of the latest round trip. A new TCP connection doubles
@@ -100,6 +110,8 @@ struct LaneMeter {
     delivered: AtomicU64,
     /// Bytes of the senders that wait for room.
     waiting: AtomicU64,
+    /// Those of them that leave when each sender has had one turn.
+    round: AtomicU64,
     progress: Mutex<Progress>,
     moved: Notify,
     /// Senders get room in the order in which they asked for it.
@@ -178,6 +190,13 @@ impl LaneMeter {
 
 /// Counts bytes as waiting until it is dropped.
 struct Waiting<'a>(&'a AtomicU64, u64);
+
+impl<'a> Waiting<'a> {
+    fn count(counter: &'a AtomicU64, bytes: usize) -> Self {
+        counter.fetch_add(bytes as u64, Ordering::Relaxed);
+        Self(counter, bytes as u64)
+    }
+}
 
 impl Drop for Waiting<'_> {
     fn drop(&mut self) {
@@ -298,20 +317,44 @@ impl Link {
     }
 
     fn window(&self, lane: LaneId) -> u64 {
+        let known_rate = self.figures_of(lane).known_rate().filter(|_| lane == LaneId::Normal);
+        let thin = known_rate.map(|rate| carried_in(THIN_WINDOW_TIME, rate));
+        let smallest = thin.map_or(WINDOW_BYTES.0, |bytes| bytes.clamp(THIN_WINDOW_BYTES_MIN, WINDOW_BYTES.0));
+
         let progress = self.meter(lane).progress.lock();
         let by_rate = carried_in(2 * (self.round_trip() + WINDOW_SLACK), progress.bytes_per_s().unwrap_or(0));
-        by_rate.max(BULK_GROWTH * progress.latest.bytes_max()).clamp(WINDOW_BYTES.0, WINDOW_BYTES.1)
+        by_rate.max(BULK_GROWTH * progress.latest.bytes_max()).clamp(smallest, WINDOW_BYTES.1)
+    }
+
+    /// How much of a long message a sender should put into one frame of the normal lane.
+    pub fn portion_bytes(&self) -> usize {
+        let progress = self.meter(LaneId::Normal).progress.lock();
+        let smallest = if progress.full_since().is_some() { PORTION_BYTES_MIN } else { UNFILLED_PORTION_BYTES_MIN };
+        smallest.max(carried_in(PORTION_TIME, progress.bytes_per_s().unwrap_or(0)) as usize)
+    }
+
+    /// The bytes that the normal lane has to carry until a sender is through with its own `bytes`.
+    ///
+    /// Senders take turns. So a short message waits for one frame of each other sender, and not for all that they have.
+    pub fn backlog_for(&self, bytes: u64) -> u64 {
+        let meter = self.meter(LaneId::Normal);
+        let turns = 1 + bytes / self.portion_bytes() as u64;
+        let in_turns = meter.under_way() + turns * meter.round.load(Ordering::Relaxed);
+        in_turns.min(meter.backlog()).max(bytes)
     }
 
     /// Waits until a frame of this length may be sent: until all that was queued before fits into the window. The wait
     /// also ends with the connection, and a connection ends when nothing moves.
-    pub async fn room(&self, lane: LaneId, bytes: usize) {
+    ///
+    /// The sender has `later_bytes` more for later frames. They count as backlog meanwhile.
+    pub async fn room(&self, lane: LaneId, bytes: usize, later_bytes: usize) {
         let meter = self.meter(lane);
-        if bytes <= SHORT_FRAME_BYTES || meter.backlog() < WINDOW_BYTES.0 {
+        if bytes <= SHORT_FRAME_BYTES || meter.backlog() < THIN_WINDOW_BYTES_MIN {
             return;
         }
-        meter.waiting.fetch_add(bytes as u64, Ordering::Relaxed);
-        let _waiting = Waiting(&meter.waiting, bytes as u64);
+
+        let _waiting = Waiting::count(&meter.waiting, bytes + later_bytes);
+        let _in_round = Waiting::count(&meter.round, bytes);
         let _turn = meter.turn.lock().await;
         // Frames that are queued from now on do not count, so that they cannot starve this one.
         let position = self.position(lane);
@@ -350,11 +393,15 @@ impl Link {
 }
 
 impl LinkFigures {
-    /// The time in which the link carries this many bytes. `None` until it has been full for long enough to know its
-    /// rate: a new TCP connection needs some round trips to reach it.
-    pub fn time_for(&self, bytes: u64) -> Option<Duration> {
+    /// `None` until the link has been full for long enough: a new TCP connection needs some round trips to reach its rate.
+    fn known_rate(&self) -> Option<u64> {
         let is_known = self.full_for >= 2 * SAMPLE.1 + 8 * self.round_trip.unwrap_or_default() && self.bytes_per_s > 0;
-        is_known.then(|| Duration::from_secs_f64(bytes as f64 / self.bytes_per_s as f64))
+        is_known.then_some(self.bytes_per_s)
+    }
+
+    /// The time in which the link carries this many bytes. `None` unless it is full, and its rate is known.
+    pub fn time_for(&self, bytes: u64) -> Option<Duration> {
+        self.known_rate().map(|rate| Duration::from_secs_f64(bytes as f64 / rate as f64))
     }
 }
 
@@ -401,7 +448,7 @@ mod tests {
             let body = zeros(128 << 10);
             let began = Instant::now();
             for _ in 0..10 * rate / body.len() as u64 {
-                link.room(LaneId::Normal, body.len()).await;
+                link.room(LaneId::Normal, body.len(), 0).await;
                 a.cast(B, Kind::RaftAppend, body.clone()).unwrap();
                 assert!(link.figures().backlog_bytes < rate / 2);
             }
@@ -449,7 +496,7 @@ mod tests {
             assert!(link.figures().backlog_bytes > 1_000_000);
             a.call(B, Kind::ClientRequest, zeros(50_000), 6 * SECOND).await
         };
-        let ((), answer) = tokio::join!(biased; link.room(LaneId::Normal, 1_000_000), request);
+        let ((), answer) = tokio::join!(biased; link.room(LaneId::Normal, 1_000_000, 0), request);
         assert!(answer.is_ok(), "{answer:?}");
     }
 

@@ -51,7 +51,7 @@ impl<M: Machine> Group<M> {
         let capacity_to = |node| {
             let link = running.hub.endpoint.link(node);
             let figures = link.figures_of(LaneId::Normal);
-            let backlog = figures.time_for(figures.backlog_bytes.max(self.proposed_bytes()));
+            let backlog = figures.time_for(link.backlog_for(self.proposed_bytes()));
             let time_per_mib =
                 link.bytes_per_s(LaneId::Normal).map(|rate| Duration::from_secs(1 << 20).div_f64(rate as f64));
             Capacity { backlog: backlog.map(|time| time + link.round_trip()), time_per_mib }
@@ -69,7 +69,7 @@ impl<M: Machine> Group<M> {
 /// What the links of a leader carry. The better of two is the smaller.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub struct Capacity {
-    /// If the links are full: the time until all that waits for them now is acknowledged.
+    /// If the links are full: the time until the entries that the group has proposed are acknowledged.
     pub backlog: Option<Duration>,
     /// The time for a MiB; `None` if the links were never busy.
     pub time_per_mib: Option<Duration>,

@@ -14,6 +14,7 @@ use crate::{
         messages::{self, Address, Status},
         pace::{Pace, Times},
         pauses::LeaderPauses,
+        portions,
         quorum_contact::QuorumContact,
         rate_limit::RateLimit,
         refusals::SnapshotRefusals,
@@ -23,11 +24,7 @@ use crate::{
         snapshots::ReplicaSnapshots,
         vote_times::{ELECTION_TIME_MAX, VoteTimes},
     },
-    types::{
-        Types,
-        codec::{self, RaftDecoder},
-        quorum_round_trip,
-    },
+    types::{Types, codec::RaftDecoder, quorum_round_trip},
 };
 use bytes::Bytes;
 use futures_util::{
@@ -42,7 +39,7 @@ use meridian_base::{
 use meridian_transport::{
     Kind, LaneId,
     endpoint::{CallError, Endpoint},
-    link::Link,
+    link::{Link, PORTION_BYTES_MIN},
 };
 use openraft::{
     RaftNetworkFactory,
@@ -210,15 +207,24 @@ impl PeerClient {
         }
     }
 
-    /// Fewer append requests, which say the same. Each comes when the link has room for it.
+    /// Fewer append requests, which say the same. Each comes when the link has room for it, and a long one in [`portions`].
     pub(super) fn paced<S>(&self, input: S) -> BoxStream<'_, AppendEntriesRequest<Types>>
     where
         S: Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin + 'static,
     {
-        Box::pin(stream::unfold((input.fuse(), None), move |(mut input, last)| async move {
-            let request = self.next_request(&mut input, last).await?;
-            self.link.room(LaneId::Normal, request.entries.iter().map(codec::entry_len).sum()).await;
-            Some((request, (input, Some(Instant::now()))))
+        Box::pin(stream::unfold((input.fuse(), None, None), move |(mut input, last, rest)| async move {
+            let mut request = match rest {
+                Some(rest) => rest,
+                None => self.next_request(&mut input, last).await?,
+            };
+
+            let whole = portions::bytes_of(&request);
+            let is_long = whole > PORTION_BYTES_MIN;
+            let rest = if is_long { portions::split_off(&mut request, self.link.portion_bytes()) } else { None };
+
+            let later = rest.as_ref().map_or(0, portions::bytes_of);
+            self.link.room(LaneId::Normal, whole - later, later).await;
+            Some((request, (input, Some(Instant::now()), rest)))
         }))
     }
 

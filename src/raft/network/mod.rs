@@ -19,6 +19,7 @@ pub(crate) mod messages;
 pub(crate) mod pace;
 pub(crate) mod pauses;
 pub(crate) mod pieces;
+mod portions;
 pub(crate) mod quorum_contact;
 mod ranking;
 pub(crate) mod rate_limit;

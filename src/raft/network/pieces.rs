@@ -147,7 +147,7 @@ impl PeerClient {
                 }
                 let piece = SnapshotPiece { offset: sent, content, ..empty.clone() };
                 self.network.rate_limit.take(piece.content.len(), self.link.bytes_per_s(LaneId::Bulk)).await;
-                self.link.room(LaneId::Bulk, piece.content.len()).await;
+                self.link.room(LaneId::Bulk, piece.content.len(), 0).await;
                 sent = piece.end();
                 in_flight.push_back((sent, self.send_piece(&piece), memory));
                 self.keep_log_behind(empty);

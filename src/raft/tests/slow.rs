@@ -6,14 +6,27 @@ use crate::{
     network::messages::{self, Address},
     types::{Vote, log_id},
 };
+use bytes::Bytes;
 use meridian_base::key::{NodeId, ReplicaId};
 use meridian_log::snapshots::SnapshotStore as _;
-use meridian_transport::{Kind, memory::Shape};
+use meridian_transport::{
+    Kind, LaneId,
+    endpoint::{Reply, Service},
+    memory::Shape,
+};
 use openraft::raft::VoteRequest;
 use std::{sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep};
 
 const SECOND: Duration = Duration::from_secs(1);
+
+struct Acknowledging;
+
+impl Service for Acknowledging {
+    fn handle(&self, _from: NodeId, _body: Bytes, reply: Reply) {
+        reply.send(Bytes::new());
+    }
+}
 
 /// A group of three, and its nodes, the leader first.
 async fn three(config: RaftConfig) -> (World, [u64; 3]) {
@@ -46,6 +59,35 @@ async fn a_write_is_as_slow_as_its_link() {
     world.network.shape_all(Shape { bytes_per_s: 50_000, ..Shape::delay(SECOND / 50) });
     world.groups[&leader].write(pair("x", "v".repeat(1_000_000)), within(21_000)).await.unwrap();
     world.groups[&leader].write(pair("x", 1), within(500)).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_follower_that_catches_up_leaves_its_thin_link_usable_for_other_groups() {
+    const BYTES_PER_S: u64 = 150_000;
+    let (world, [leader, behind, _]) = three(RaftConfig::default()).await;
+    world.network.shape(NodeId(leader), NodeId(behind), Shape { bytes_per_s: BYTES_PER_S, ..Shape::default() });
+    let group = &world.groups[&leader];
+    group.withhold_from([NodeId(behind)].into());
+    for n in 0..200 {
+        world.write(&n.to_string(), "v".repeat(15_000)).await;
+    }
+    group.withhold_from([].into());
+    sleep(4 * SECOND).await;
+
+    // As the entry of another group, and as that group's estimate for it.
+    let [endpoint, receiver] = [leader, behind].map(|n| &world.nodes[&n].process.as_ref().unwrap().hub.endpoint);
+    receiver.register(Kind::ClientRequest, Arc::new(Acknowledging));
+    let link = endpoint.link(NodeId(behind));
+    for _ in 0..8 {
+        assert!(link.figures().backlog_bytes > 0 && link.backlog_for(15_000) < BYTES_PER_S, "{link:?}");
+        let began = Instant::now();
+        link.room(LaneId::Normal, 15_000, 0).await;
+        endpoint.call(NodeId(behind), Kind::ClientRequest, vec![0; 15_000].into(), 10 * SECOND).await.unwrap();
+        assert!(began.elapsed() < 3 * SECOND / 2, "{:?}", began.elapsed());
+    }
+
+    world.groups[&behind].wait_applied(group.applied().index, within(15_000)).await.unwrap();
+    world.agree(group.applied().index).await;
 }
 
 #[tokio::test(start_paused = true)]
