@@ -5,7 +5,7 @@
 //! driver what the group has become. Then they are compared again. Followers only prepare their rows for a split.
 //!
 //! Tasks run at the same time, so that one that takes long, for example because a new member does not answer, delays no
-//! other group.
+//! other group. Only on a [full link](MOVES_ON_FULL_LINKS_MAX) do moves wait for each other.
 //!
 //! Invariant: the members that a leader reports are committed, and no change of them is under way.
 
@@ -20,11 +20,12 @@ use super::{
 };
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use meridian_base::{
-    key::{DRIVER, PartitionId, Replica},
+    key::{DRIVER, NodeId, PartitionId, Replica},
     points::{self, Point},
 };
 use meridian_placement::{Command, Map, Phase};
 use meridian_raft::{Goal, MembersError, Role};
+use meridian_transport::LaneId;
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{Arc, Weak},
@@ -40,6 +41,9 @@ const MEMBERS_DEADLINE: Duration = Duration::from_secs(30);
 const REPORT_DEADLINE: Duration = Duration::from_secs(3);
 /// Groups whose members this node changes at the same time.
 const MEMBER_CHANGES_MAX: usize = 4;
+/// The same for moves, while entries wait for a link. TCP gives each transfer as much of the node's network as it gives
+/// the entries for a follower. Four transfers would leave so little for the writes of clients that these time out.
+const MOVES_ON_FULL_LINKS_MAX: usize = 1;
 /// Groups for which this node runs other tasks at the same time.
 const OTHER_TASKS_MAX: usize = 64;
 
@@ -71,7 +75,9 @@ pub(super) async fn run(node: Weak<Node>) {
     let mut running = RunningTasks::default();
     loop {
         let Some(this) = node.upgrade() else { return };
-        for id in running.start(groups_with_tasks(&this)) {
+        let waiting = groups_with_tasks(&this);
+        let has_full_link = waiting.iter().any(|(_, kind)| *kind == TaskKind::Move) && has_full_link(&this);
+        for id in running.start(waiting, has_full_link) {
             let this = Arc::clone(&this);
             jobs.push(async move {
                 run_task(&this, id).await;
@@ -100,29 +106,49 @@ pub(super) async fn run(node: Weak<Node>) {
     }
 }
 
+/// Decides how many tasks of a kind run at the same time.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum TaskKind {
+    /// A new replica takes the place of one that works, so it can wait.
+    Move,
+    /// Any other change of members, such as a repair.
+    Members,
+    Other,
+}
+
+impl TaskKind {
+    fn changes_members(self) -> bool {
+        self != Self::Other
+    }
+}
+
 /// The groups for which a task runs.
 #[derive(Debug, Default)]
 struct RunningTasks {
-    /// True if the task changes the members.
-    groups: BTreeMap<PartitionId, bool>,
+    groups: BTreeMap<PartitionId, TaskKind>,
     /// The group whose task was started last. The next tasks are chosen from the ids behind it, so that groups whose
     /// tasks fail again and again leave room for the others.
     last: PartitionId,
 }
 
 impl RunningTasks {
-    /// Chooses groups whose tasks can start now. The `bool` is true for a change of members.
-    fn start(&mut self, mut waiting: Vec<(PartitionId, bool)>) -> Vec<PartitionId> {
+    /// Chooses groups whose tasks can start now.
+    fn start(&mut self, mut waiting: Vec<(PartitionId, TaskKind)>, has_full_link: bool) -> Vec<PartitionId> {
         let last = self.last;
         waiting.sort_by_key(|(id, _)| (*id <= last, *id));
         let mut started = Vec::new();
-        for (id, changes_members) in waiting {
-            let limit = if changes_members { MEMBER_CHANGES_MAX } else { OTHER_TASKS_MAX };
-            let same_kind = self.groups.values().filter(|other| **other == changes_members).count();
+        for (id, kind) in waiting {
+            let limit = match kind {
+                TaskKind::Move if has_full_link => MOVES_ON_FULL_LINKS_MAX,
+                TaskKind::Move | TaskKind::Members => MEMBER_CHANGES_MAX,
+                TaskKind::Other => OTHER_TASKS_MAX,
+            };
+            let same_kind =
+                self.groups.values().filter(|other| other.changes_members() == kind.changes_members()).count();
             if same_kind >= limit || self.groups.contains_key(&id) {
                 continue;
             }
-            self.groups.insert(id, changes_members);
+            self.groups.insert(id, kind);
             self.last = id;
             started.push(id);
         }
@@ -134,13 +160,32 @@ impl RunningTasks {
     }
 }
 
-/// The groups for which this node has something to do. The `bool` is true for a change of members.
-fn groups_with_tasks(node: &Node) -> Vec<(PartitionId, bool)> {
+/// The groups for which this node has something to do.
+fn groups_with_tasks(node: &Node) -> Vec<(PartitionId, TaskKind)> {
     let map = node.routing.map();
     let mut ids: Vec<_> = node.partitions().iter().map(|partition| partition.id).collect();
     ids.push(DRIVER);
-    let task = |id| Some((id, matches!(next_task(node, &map, id)?, Task::SetMembers { .. })));
-    ids.into_iter().filter_map(task).collect()
+
+    let kind_of = |id, task| match task {
+        Task::SetMembers { target, .. } if is_move(node, id, &target) => TaskKind::Move,
+        Task::SetMembers { .. } => TaskKind::Members,
+        _ => TaskKind::Other,
+    };
+    ids.into_iter().filter_map(|id| Some((id, kind_of(id, next_task(node, &map, id)?)))).collect()
+}
+
+/// Whether a change of members copies rows for a group that has all its voters.
+fn is_move(node: &Node, id: PartitionId, target: &[Replica]) -> bool {
+    let Some(status) = node.replicas.status(id).filter(|_| id != DRIVER) else { return false };
+    let lacks_voter = status.voters.len() < target.len();
+    let has_silent_voter = status.voters.iter().any(|voter| node.liveness.is_silent(voter.node));
+    !lacks_voter && !has_silent_voter && target.iter().any(|replica| !status.voters.contains(replica))
+}
+
+/// Whether entries or requests wait for the link to any node.
+fn has_full_link(node: &Node) -> bool {
+    let is_full = |to: NodeId| node.endpoint.link(to).figures_of(LaneId::Normal).bytes_per_s > 0;
+    node.endpoint.transport().links().figures().into_keys().any(is_full)
 }
 
 /// What to do next for a group. `None` if it is as the map asks for, or the rest is up to a leader on another node.
@@ -238,20 +283,20 @@ mod tests {
     fn tasks_that_take_long_or_fail_again_and_again_delay_no_others() {
         let mut running = RunningTasks::default();
         let ids = |ids: &[u64]| ids.iter().map(|id| PartitionId(*id)).collect::<Vec<_>>();
-        let changes = |ids: &[u64]| ids.iter().map(|id| (PartitionId(*id), true)).collect::<Vec<_>>();
+        let changes = |ids: &[u64]| ids.iter().map(|id| (PartitionId(*id), TaskKind::Move)).collect::<Vec<_>>();
         let all = [1, 2, 3, 4, 5, 6];
-        assert_eq!(running.start(changes(&all)), ids(&[1, 2, 3, 4]), "four at the same time");
+        assert_eq!(running.start(changes(&all), false), ids(&[1, 2, 3, 4]), "four at the same time");
         let mut waiting = changes(&all);
-        waiting.push((PartitionId(7), false));
-        assert_eq!(running.start(waiting), ids(&[7]), "a report does not wait for changes of members");
+        waiting.push((PartitionId(7), TaskKind::Other));
+        assert_eq!(running.start(waiting, false), ids(&[7]), "a report does not wait for changes of members");
         running.end(PartitionId(1));
         running.end(PartitionId(7));
-        assert_eq!(running.start(changes(&all)), ids(&[1]), "after 7, it begins with 1 again");
+        assert_eq!(running.start(changes(&all), false), ids(&[1]), "after 7, it begins with 1 again");
         running.end(PartitionId(1));
-        assert_eq!(running.start(changes(&all)), ids(&[5]), "not 1, which has just failed");
+        assert_eq!(running.start(changes(&all), false), ids(&[5]), "not 1, which has just failed");
         for id in 2..=5 {
             running.end(PartitionId(id));
         }
-        assert_eq!(running.start(changes(&all)), ids(&[6, 1, 2, 3]));
+        assert_eq!(running.start(changes(&all), false), ids(&[6, 1, 2, 3]));
     }
 }
