@@ -5,7 +5,7 @@
     .ci/mutants.py sample SEED LAYER=COUNT...  a random sample, for example: sample 1 kv=150 log=50
     .ci/mutants.py again                       the survivors of the last run, after you have added tests
 
-It works on a copy of the checkout in target/mutants, so you can go on editing. It needs Linux and Rust 1.92.
+It works on a copy of the checkout in target/mutants, so you can go on editing. It needs Linux.
 Exit codes: 0 if no mutant has survived, 1 if the run has failed, 2 for wrong arguments, 3 if there are survivors.
 """
 

@@ -1,5 +1,5 @@
 # Run this in the root of the repository: docker build -f deploy/Dockerfile -t meridian .
-FROM rust:1.90-slim AS build
+FROM rust:1.100-slim AS build
 WORKDIR /src
 COPY Cargo.toml Cargo.lock build.rs ./
 # Cargo needs the benchmarks and tests that Cargo.toml lists, although it does not build them here.

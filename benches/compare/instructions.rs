@@ -34,13 +34,9 @@ const WINDOW: Duration = Duration::from_secs(10);
 
 /// Runs the binary beside it under callgrind, which is about fifty times slower. Groups never sleep, so idle nodes cost
 /// the same all the time.
-///
-/// The allocator's collection is not counted. It runs whenever a load has ended, and under callgrind it is a load itself. So it
-/// would run again and again in an idle node, and hardly in a busy one.
 const SCRIPT: &str = r#"#!/bin/sh
 cd "$(dirname "$0")" || exit
-exec valgrind --quiet --tool=callgrind --instr-atstart=no --fair-sched=yes --callgrind-out-file=counts.%p \
-  --toggle-collect=meridian_server::host::allocator::collect --collect-atstart=yes ./meridian "$@" \
+exec valgrind --quiet --tool=callgrind --instr-atstart=no --fair-sched=yes --callgrind-out-file=counts.%p ./meridian "$@" \
   --set raft.heartbeat_ms=2s --set raft.election_min_ms=6s --set raft.election_max_ms=8s --set raft.sleep_after_ms=0
 "#;
 

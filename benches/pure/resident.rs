@@ -9,7 +9,7 @@ mod replica;
 use meridian_base::key::{Layout, position_of_token};
 use meridian_kv::{Action, Lifetime};
 use replica::{Dice, Replica, delete, delete_range, key, put, single};
-use std::{hint::black_box, process::Command, time::Duration};
+use std::process::Command;
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -45,12 +45,11 @@ fn main() {
     }
 }
 
-/// The anonymous bytes of the process. The allocator returns free pages a second later, when it is next asked for one.
+/// The anonymous bytes of the process. Free pages do not count.
 fn resident_bytes() -> u64 {
-    for _ in 0..10 {
-        std::thread::sleep(Duration::from_millis(250));
-        black_box(Vec::<u8>::with_capacity(1 << 20));
-    }
+    mimalloc::option_set(mimalloc::sys::mi_option_arena_purge_min_size, 64);
+    mimalloc::collect(true);
+
     let status = std::fs::read_to_string("/proc/self/status").expect("Linux");
     let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:")).expect("Linux 4.5");
     line.trim_end_matches("kB").trim().parse::<u64>().expect("a number") << 10

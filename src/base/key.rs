@@ -36,20 +36,24 @@ macro_rules! id {
 
 id!(
     /// A node: one server process with a persistent identity.
-    NodeId, "n"
+    NodeId,
+    "n"
 );
 id!(
     /// A partition, and the Raft group that serves it. [`DRIVER`] is the placement driver's.
-    PartitionId, "p"
+    PartitionId,
+    "p"
 );
 id!(
     /// A member of a Raft group on a node. If the partition leaves the node and comes back, it gets a new replica with
     /// a new id.
-    ReplicaId, "r"
+    ReplicaId,
+    "r"
 );
 id!(
     /// A keyspace.
-    KeyspaceId, "k"
+    KeyspaceId,
+    "k"
 );
 
 /// The placement driver's group.

@@ -112,16 +112,13 @@ enum Command {
 }
 
 /// Runs the command line of this process. `manual` comes from [`include_manual!`].
-#[must_use]
 pub fn main(manual: &'static [commands::docs::Page]) -> ExitCode {
     commands::docs::set_pages(manual);
 
     let matches = parse_arguments().unwrap_or_else(|error| error.exit());
     let mut cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     cli.options.complete(&matches);
-    if matches!(cli.command, Command::Start(_)) {
-        commands::start::small_container::tune_allocator();
-    } else if !supervise::keeper::is_this_process() {
+    if !matches!(cli.command, Command::Start(_)) && !supervise::keeper::is_this_process() {
         let variables: Vec<_> = std::env::vars_os().collect();
         for warning in commands::start::config::misspelt_options(&variables) {
             print_message(&format!("warning: {warning}"));
@@ -184,7 +181,7 @@ fn runtime_for(command: &mut Command) -> Result<tokio::runtime::Runtime, Failure
     }
     let runtime = runtime.event_interval(EVENT_INTERVAL).thread_keep_alive(IDLE_THREAD_MAX).enable_all().build()?;
     if matches!(command, Command::Start(_) | Command::Dev(_)) {
-        runtime.spawn(meridian_server::return_freed_memory());
+        commands::start::allocator::return_freed_memory(&runtime)?;
     }
     Ok(runtime)
 }

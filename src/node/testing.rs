@@ -43,7 +43,7 @@ impl SnapshotStore for FailingSnapshots {
     }
 
     fn latest(&self, group: PartitionId, replica: ReplicaId) -> io::Result<Option<SnapshotHandle>> {
-        let left = self.failures_left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1));
+        let left = self.failures_left.try_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1));
         if left.is_ok() { Err(io::Error::other("too many open files")) } else { self.snapshots.latest(group, replica) }
     }
 

@@ -18,7 +18,9 @@ const MESSAGE_FORMAT: u8 = 4;
 pub use meridian_base::codec::DecodeError;
 
 pub(super) fn encode<T: Serialize>(value: &T) -> Bytes {
-    postcard::to_extend(value, vec![FORMAT]).expect("a growing buffer takes any value of ours").into()
+    let mut bytes = vec![FORMAT];
+    postcard::to_extend(value, &mut bytes).expect("a growing buffer takes any value of ours");
+    bytes.into()
 }
 
 pub(super) fn decode<T: DeserializeOwned>(what: &'static str, bytes: &[u8]) -> Result<T, DecodeError> {

@@ -58,7 +58,6 @@ pub mod stopped;
 mod topology;
 
 pub use console::calls::etcd_store_json;
-pub use host::allocator::return_freed_memory;
 pub use host::memory::warning as memory_warning;
 pub use meridian_kv::etcd_key_value;
 pub use meridian_placement::{

@@ -145,7 +145,7 @@ impl Recorder for WithHistograms {
         let mut all = ALL.lock();
         let known = all.entry((key.name().to_owned(), labels.collect()));
         let buckets = known.or_insert_with(|| Arc::new(Buckets { limits, counts: Stripes::default() }));
-        Histogram::from_arc(Arc::clone(buckets))
+        Histogram::from(Arc::clone(buckets))
     }
 }
 

@@ -7,7 +7,7 @@
 //! A test that needs data directories, threads or another program stands in a module `real_clock`. It uses loopback ports, and
 //! asserts no duration.
 
-#![expect(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
+#![expect(clippy::result_large_err, reason = "tests look at the errors of the API as they arrive")]
 
 mod acceptance;
 mod age;

@@ -62,7 +62,7 @@ async fn form(world: &World, nodes: u64, layout: Layout) -> Writer {
 
 /// Gives all keys the same new value, again and again.
 async fn write_on(world: World, mut writer: Writer) {
-    for round in 1_u64.. {
+    for round in 1..=u64::MAX {
         let put = |key: &'static str| v1::PutRequest {
             key: key.into(),
             value: round.to_string().into(),

@@ -11,7 +11,7 @@ fn the_generated_code_belongs_to_the_proto_files() {
     let fingerprints = fs::read_to_string(proto.join("generated.sha256")).unwrap();
     for line in fingerprints.lines() {
         let (fingerprint, path) = line.split_once("  ").unwrap();
-        let now = format!("{:x}", Sha256::digest(fs::read(proto.join(path)).unwrap()));
+        let now = meridian_base::key::hex(&Sha256::digest(fs::read(proto.join(path)).unwrap()));
         assert_eq!(now, fingerprint, "{path} has changed: cargo run --manifest-path proto/generate/Cargo.toml");
     }
     assert_eq!(fingerprints.lines().count(), 11, "six .proto files, and what is made of them");

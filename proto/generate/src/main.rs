@@ -56,7 +56,9 @@ fn main() -> Result<(), Box<dyn Error>> {
     let generated = GENERATED.map(|name| format!("../src/{name}"));
     let mut fingerprints = String::new();
     for path in FILES.iter().copied().chain([ETCD]).chain(generated.iter().map(String::as_str)) {
-        writeln!(fingerprints, "{:x}  {path}", Sha256::digest(fs::read(proto.join(path))?))?;
+        let digest = Sha256::digest(fs::read(proto.join(path))?);
+        let fingerprint: String = digest.iter().map(|byte| format!("{byte:02x}")).collect();
+        writeln!(fingerprints, "{fingerprint}  {path}")?;
     }
     fs::write(proto.join("generated.sha256"), fingerprints)?;
     Ok(())

@@ -108,7 +108,8 @@ pub fn follow<'a>(
         let (view, (lineages, backing_up)) = (View::new(cluster, Vec::new()), Default::default());
         let follower = Follower { cluster, view, target, options, reports, lineages, backing_up };
         let place = follower.begin_when_cluster_answers().await?;
-        Ok(try_join4(follower.rounds(place), follower.backups(), follower.maps(), follower.holes()).await?.0)
+        let Err(error) = try_join4(follower.rounds(place), follower.backups(), follower.maps(), follower.holes()).await;
+        Err(error)
     })
 }
 
@@ -290,7 +291,7 @@ impl Follower<'_> {
             let result = match (step, place.gap) {
                 (Err(_late), _) => return Err(too_far_behind(behind_max, last_error)),
                 (Ok(Err(error)), _) => Err(error),
-                (Ok(Ok(())), None) => Ok(Some(began).filter(|_| is_round)),
+                (Ok(Ok(())), None) => Ok(is_round.then_some(began)),
                 (Ok(Ok(())), Some(why)) => self.end_gap(&mut place, why).await.map(|()| Some(Instant::now())),
             };
             match result {

@@ -230,11 +230,10 @@ impl<R: Read> Utf16<R> {
         if (&mut self.file).take(HEAD_BYTES as u64).read_to_end(&mut self.units)? == 0 {
             return if is_within_character { Err(no_text("ends within a character of UTF-16")) } else { Ok(()) };
         }
-        let unit = |pair: &[u8]| {
-            let pair = [pair[0], pair[1]];
+        let unit = |&pair: &[u8; 2]| {
             if self.big_endian { u16::from_be_bytes(pair) } else { u16::from_le_bytes(pair) }
         };
-        let mut units: Vec<u16> = self.units.chunks_exact(2).map(unit).collect();
+        let mut units: Vec<u16> = self.units.as_chunks().0.iter().map(unit).collect();
         // The last unit may be the first half of a character whose second half has not been read yet.
         if units.last().is_some_and(|unit| (0xD800..0xDC00).contains(unit)) {
             units.pop();

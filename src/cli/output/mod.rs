@@ -285,7 +285,7 @@ fn word_widths(header: &[&str], rows: &[Vec<String>]) -> Vec<u16> {
 /// A table without frames. Its columns are as wide as their widest cells.
 fn plain_table(header: &[&str], rows: &[Vec<String>]) -> Table {
     let mut table = Table::new();
-    table.load_preset(presets::NOTHING).set_content_arrangement(ContentArrangement::Disabled);
+    table.load_style(presets::NOTHING).set_content_arrangement(ContentArrangement::Disabled);
     if !header.is_empty() {
         table.set_header(header);
     }

@@ -402,7 +402,6 @@ impl<K: KeyType> Guard<K> {
 
     /// As [`Self::lost`], without a borrow of the guard. `None`: the guard was released or dropped first.
     #[doc(hidden)]
-    #[must_use]
     pub fn loss(&self) -> BoxFuture<'static, Option<Error>> {
         let mut loss = self.loss.clone();
         let lease = self.lease.clone();

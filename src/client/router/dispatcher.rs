@@ -82,7 +82,7 @@ impl RetryBudget {
     /// Takes one retry; false if none is left.
     fn spend(&self) -> bool {
         let less = |saved: u64| saved.checked_sub(REQUESTS_PER_RETRY);
-        self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, less).is_ok()
+        self.0.try_update(Ordering::Relaxed, Ordering::Relaxed, less).is_ok()
     }
 }
 

@@ -124,12 +124,6 @@ fn is_ignored(status: &str, signal: Signal) -> bool {
     mask >> (signal.as_raw() - 1) & 1 == 1
 }
 
-/// The words with which the kernel has started this process, each followed by a zero byte.
-#[must_use]
-pub fn command_line() -> Option<Vec<u8>> {
-    fs::read("/proc/self/cmdline").ok()
-}
-
 /// A path that starts this program, also if its file was replaced meanwhile.
 ///
 /// # Errors

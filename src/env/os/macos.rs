@@ -56,12 +56,6 @@ pub const fn may_ignore_hangup() -> bool {
     true
 }
 
-/// Unknown.
-#[must_use]
-pub const fn command_line() -> Option<Vec<u8>> {
-    None
-}
-
 /// The file from which this program was started.
 ///
 /// # Errors

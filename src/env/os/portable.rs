@@ -7,11 +7,11 @@ use std::{collections::BTreeMap, io, sync::LazyLock};
 use sysinfo::{MemoryRefreshKind, Pid, ProcessRefreshKind, ProcessesToUpdate, System};
 
 /// On macOS, each new one takes a reference to a port of the kernel.
-static SYSTEM: LazyLock<Mutex<System>> = LazyLock::new(|| Mutex::new(System::new()));
+static SYSTEM: LazyLock<Option<Mutex<System>>> = LazyLock::new(|| System::new().ok().map(Mutex::new));
 
 /// The RAM of the machine, in bytes.
 pub(super) fn memory_without_proc() -> Option<u64> {
-    let mut system = SYSTEM.lock();
+    let mut system = SYSTEM.as_ref()?.lock();
     system.refresh_memory_specifics(MemoryRefreshKind::nothing().with_ram());
     Some(system.total_memory()).filter(|bytes| *bytes > 0)
 }
@@ -19,7 +19,7 @@ pub(super) fn memory_without_proc() -> Option<u64> {
 /// The name of this machine.
 #[must_use]
 pub fn host_name() -> Option<String> {
-    System::host_name()
+    System::host_name().ok()
 }
 
 /// The memory of this process. Its code counts as anonymous, and pages in swap do not count.
@@ -27,7 +27,7 @@ pub fn host_name() -> Option<String> {
 pub fn process_status() -> Option<ProcessStatus> {
     let pid = Pid::from_u32(std::process::id());
     let wanted = ProcessRefreshKind::nothing().without_tasks().with_memory();
-    let mut system = SYSTEM.lock();
+    let mut system = SYSTEM.as_ref()?.lock();
     system.refresh_processes_specifics(ProcessesToUpdate::Some(&[pid]), false, wanted);
 
     let process = system.process(pid)?;
@@ -45,7 +45,7 @@ pub fn process_status() -> Option<ProcessStatus> {
 /// If they cannot be listed.
 pub fn processes() -> io::Result<BTreeMap<i32, i32>> {
     let wanted = ProcessRefreshKind::nothing().without_tasks();
-    let mut system = SYSTEM.lock();
+    let mut system = SYSTEM.as_ref().ok_or(io::ErrorKind::Unsupported)?.lock();
     if system.refresh_processes_specifics(ProcessesToUpdate::All, true, wanted) == 0 {
         return Err(io::Error::other("the system lists no processes"));
     }

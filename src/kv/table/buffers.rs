@@ -59,7 +59,7 @@ impl Place {
     }
 }
 
-/// The bytes that the allocator takes for `bytes`: it has four sizes for each doubling, and above these, steps of 64 KiB.
+/// About the bytes that the allocator takes for `bytes`: it has four sizes for each doubling, and above these, steps of 64 KiB.
 fn allocated(bytes: usize) -> usize {
     bytes.next_multiple_of((bytes.next_power_of_two() / 8).clamp(16, 64 << 10))
 }
@@ -211,7 +211,8 @@ impl Buffers {
     /// Removes a row. Returns it if it `is_needed`.
     pub(super) fn remove(&mut self, place: Place, is_needed: bool) -> Option<PackedRow> {
         if place.kind() == LARGE {
-            return Some(self.take_large(place)).filter(|_| is_needed);
+            let row = self.take_large(place);
+            return is_needed.then_some(row);
         }
         let row = self.get(place);
         let needed = is_needed.then(|| row.to_packed());

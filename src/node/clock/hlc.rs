@@ -45,7 +45,7 @@ impl Hlc {
         let at = first_stamp(wall_ms);
         let before = self
             .last
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |last| Some(at.max(last + 1)))
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, |last| Some(at.max(last + 1)))
             .expect("the closure always returns a value");
         at.max(before + 1)
     }
@@ -54,7 +54,7 @@ impl Hlc {
     pub(crate) fn forget_future(&self, wall_ms: u64) {
         let limit = first_stamp(wall_ms + 2 * AHEAD_MS_MAX);
         for stamp in [&self.last, &self.ahead] {
-            let _was_right = stamp.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |at| (at > limit).then_some(0));
+            let _was_right = stamp.try_update(Ordering::Relaxed, Ordering::Relaxed, |at| (at > limit).then_some(0));
         }
     }
 }

@@ -40,7 +40,7 @@ const RETRY_MS: u32 = 500;
 const SHARE_PART: u64 = 3;
 /// Scans read ahead while less than this part of the budget is used.
 const READ_AHEAD_PART: u64 = 4;
-/// Pages are not cut to sizes between these two. For each such size, the allocator would keep 4 MiB in each thread.
+/// Pages are not cut to sizes between these two. The allocator reuses freed memory best if there are few sizes.
 const SHORT_PAGE_BYTES: u64 = 48 << 10;
 const LONG_PAGE_BYTES: u64 = 1 << 20;
 /// How often a waiting request checks whether its limit has risen.

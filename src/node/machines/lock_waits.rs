@@ -137,6 +137,7 @@ impl QueuedPart {
     ///
     /// # Errors
     /// The time is over. The error has the lock in the way, or `None` if another request wants the rows.
+    #[expect(clippy::result_large_err, reason = "it is returned once, after a wait")]
     pub async fn wait(
         &self,
         step: &kv::Step,

@@ -108,7 +108,7 @@ pub(super) fn get_of(message: &Bytes) -> Option<op::Request> {
 #[inline]
 #[must_use]
 pub fn read_got(part: &Part) -> Option<(u64, v1::GetReply)> {
-    let message = Some(part.first_ref()).filter(|_| part.last_ref().is_empty())?;
+    let message = part.last_ref().is_empty().then_some(part.first_ref())?;
     let mut reply = Fields(message);
     let id = reply.number(ID)?;
     let mut get = reply.message(GET)??;

@@ -163,7 +163,7 @@ impl BudgetShare {
     pub(crate) fn take(used_bytes: &Arc<AtomicU64>, bytes: u64, max_bytes: u64) -> Option<Self> {
         let admit =
             |used: u64| (used == 0 || used.saturating_add(bytes) <= max_bytes).then(|| used.saturating_add(bytes));
-        used_bytes.fetch_update(Ordering::AcqRel, Ordering::Acquire, admit).ok()?;
+        used_bytes.try_update(Ordering::AcqRel, Ordering::Acquire, admit).ok()?;
         Some(Self { used_bytes: Arc::clone(used_bytes), bytes })
     }
 }

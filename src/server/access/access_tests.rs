@@ -39,7 +39,7 @@ fn rights_that_are_wider_or_the_same_include_the_old_ones() {
 
 /// Keys of up to two letters.
 fn universe() -> Vec<Bytes> {
-    let letters = [b'a', b'b', b'c'];
+    let letters = *b"abc";
     let longer = letters.iter().flat_map(|first| letters.iter().map(|second| Bytes::from(vec![*first, *second])));
     [Bytes::new()].into_iter().chain(letters.iter().map(|letter| Bytes::from(vec![*letter]))).chain(longer).collect()
 }

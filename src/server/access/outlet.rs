@@ -224,7 +224,11 @@ impl QuickAnswers {
     /// Takes the replies as a whole message. `None`: there are none.
     pub(crate) fn take_message(&mut self, process: &Process) -> Option<Outgoing<Bytes>> {
         let length = self.bytes();
-        let mut message = Some(std::mem::take(&mut self.0)).filter(|_| length > 0)?;
+        let mut message = std::mem::take(&mut self.0);
+        if length == 0 {
+            return None;
+        }
+
         message[1..PREFIX_BYTES].copy_from_slice(&(length as u32).to_be_bytes());
         Some(Outgoing(process.count_answer(message.into())))
     }

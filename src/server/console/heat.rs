@@ -151,11 +151,11 @@ impl Heat {
     pub(super) fn receive(&mut self, tier: usize, columns: Vec<ColumnMessage>, bands: &[Arc<Band>]) {
         let tier = &mut self.tiers[tier];
         for column in columns {
-            let cell = |cell: &[u64]| {
+            let cell = |cell: &[u64; 3]| {
                 let band = Arc::clone(bands.get(usize::try_from(cell[0]).ok()?)?);
                 Some(Cell { band, reads: cell[1], writes: cell[2] })
             };
-            let cells = column.cells.chunks_exact(3).filter_map(cell).take(BANDS_MAX).collect();
+            let cells = column.cells.as_chunks().0.iter().filter_map(cell).take(BANDS_MAX).collect();
             tier.columns.retain(|known| known.began_ms < column.began_ms);
             tier.columns.push_back(Column { began_ms: column.began_ms, cells });
         }

@@ -14,7 +14,7 @@ const KEY_SHOWN_MAX: usize = 256;
 /// Reads what [`hex`] wrote.
 pub(super) fn unhex(text: &str) -> Option<Vec<u8>> {
     let digits: Vec<u8> = text.chars().map(|c| c.to_digit(16).map(|digit| digit as u8)).collect::<Option<_>>()?;
-    digits.len().is_multiple_of(2).then(|| digits.chunks_exact(2).map(|pair| pair[0] << 4 | pair[1]).collect())
+    digits.len().is_multiple_of(2).then(|| digits.as_chunks().0.iter().map(|[high, low]| high << 4 | low).collect())
 }
 
 /// A key, for the page: `id` names it in later calls.

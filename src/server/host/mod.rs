@@ -5,7 +5,6 @@
 //!
 //! Invariant: a host check that cannot run is a fault.
 
-pub(crate) mod allocator;
 mod certificates;
 mod descriptors;
 pub(crate) mod memory;

@@ -39,7 +39,7 @@ impl WatchMemory {
         let bytes = WATCH_BYTES + (keys.start.len() + keys.end.as_ref().map_or(0, |end| end.len())) as u64;
         let limit = self.limit_for(bytes, memory);
 
-        match self.0.fetch_update(Relaxed, Relaxed, |used| Some(used + bytes).filter(|sum| *sum <= limit)) {
+        match self.0.try_update(Relaxed, Relaxed, |used| Some(used + bytes).filter(|sum| *sum <= limit)) {
             Ok(_) => Ok(CountedWatch { memory: Arc::clone(self), bytes }),
             Err(_) => {
                 Err(format!("meridian: the watches of a store may take {} MiB on a node; cancel some", limit >> 20))

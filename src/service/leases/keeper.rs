@@ -59,7 +59,7 @@ pub(crate) struct EndedLeases {
 
 impl Service for EndedLeases {
     fn handle(&self, _from: NodeId, body: Bytes, _reply: Reply) {
-        self.add(body.chunks_exact(8).map(first_u64));
+        self.add(body.as_chunks::<8>().0.iter().map(|id| first_u64(id)));
         self.told.notify_one();
     }
 }

@@ -199,7 +199,7 @@ async fn only_a_node_in_a_small_container_returns_freed_memory_sooner() {
     write("cgroup", "0::/");
     write("mountinfo", &format!("2 1 0:2 / {} ro - cgroup2 cgroup2 rw", group.path().display()));
 
-    for (limit_mib, chosen, expected) in [(256, None, Some("=0")), (256, Some("7"), Some("=7")), (1_024, None, None)] {
+    for (limit_mib, chosen, delay_ms) in [(256, None, 0), (256, Some("7"), 7), (1_024, None, 1_000)] {
         write("memory.max", &(limit_mib * MIB).to_string());
         let mut container = std::process::Command::new("unshare");
         container.args(["--map-root-user", "--mount", "sh", "-ec", IN_GROUP]).arg(group.path());
@@ -207,7 +207,8 @@ async fn only_a_node_in_a_small_container_returns_freed_memory_sooner() {
         fleet.start_through(0, container.env_remove(DELAY).envs(chosen.map(|ms| (DELAY, ms))));
         fleet.healthy().await;
 
-        let variables = fs::read(format!("/proc/{}/environ", fleet.process(0))).unwrap();
-        assert_eq!(String::from_utf8_lossy(&variables).split('\0').find_map(|one| one.strip_prefix(DELAY)), expected);
+        let log = fleet.log_of(0);
+        let latest = log.lines().rfind(|line| line.contains("returns freed memory")).unwrap();
+        assert!(latest.contains(&format!("after {delay_ms} ms")), "{latest}");
     }
 }

@@ -57,7 +57,7 @@ pub(super) type Contents = BTreeMap<String, Vec<u8>>;
 
 /// The hash that `sha256sum` prints.
 pub(super) fn digest(bytes: impl AsRef<[u8]>) -> String {
-    format!("{:x}", Sha256::digest(bytes))
+    meridian_base::key::hex(&Sha256::digest(bytes))
 }
 
 impl Package {

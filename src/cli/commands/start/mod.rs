@@ -4,8 +4,8 @@
 //! * SIGTERM and Ctrl-C stop the node in an orderly way, or else by force. A node that ends by itself is an error;
 //! * SIGHUP does not end the node, and neither does output that cannot be written.
 
+pub(crate) mod allocator;
 pub mod config;
-pub(crate) mod small_container;
 
 use crate::{
     failure::Failure,
@@ -180,6 +180,7 @@ pub async fn run(mut args: Start, output: &mut Output) -> Result<(), Failure> {
     // New files are private.
     umask(Mode::from_raw_mode(0o077));
     server::dedicate_process();
+    allocator::fit_to_container();
     let is_warning_wanted = !config.insecure;
     if let Some(endpoint) = &config.otlp_endpoint {
         let instance = if config.name.is_empty() { config.advertised_at(config.listen) } else { config.name.clone() };

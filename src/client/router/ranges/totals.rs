@@ -256,6 +256,7 @@ impl<C: Caller> Router<C> {
     ///
     /// # Errors
     /// The first error, and whether no other partition was being asked at that time.
+    #[expect(clippy::result_large_err, reason = "it is returned once for a whole range")]
     pub(super) async fn ask_all<T, F>(
         &self,
         keyspace: KeyspaceInfo,
