@@ -22,7 +22,7 @@ done
 tools=$root/target/clients
 export PATH=$PATH:$tools/toolchains/bin
 missing=()
-for needed in go:go:go go:npm:nodejs typescript:npm:nodejs java:javac:openjdk=17 java:mvn:maven; do
+for needed in go:go:go go:npm:nodejs typescript:npm:nodejs java:javac:openjdk=25 java:mvn:maven; do
   IFS=: read -r language command package <<<"$needed"
   [[ " ${languages[*]} " != *" $language "* ]] || hash "$command" 2>/dev/null || missing+=("$package")
 done

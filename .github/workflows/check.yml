@@ -26,13 +26,14 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: ${{ matrix.command == '.ci/run' && 90 || 300 }}
     container:
-      image: rust:1.95-bookworm # a newer clippy would fail changes that it has nothing to do with
+      image: rust:1.100-bookworm # a newer clippy would fail changes that it has nothing to do with
       options: --privileged --init # tests make namespaces, and wait for the end of orphaned processes
     steps:
       - uses: actions/checkout@v4
         with:
           fetch-depth: 0 # .ci/soak builds the last release
           persist-credentials: false
+      - uses: ./.github/languages
       - uses: mamba-org/setup-micromamba@v2
         with:
           micromamba-binary-path: /usr/local/bin/micromamba

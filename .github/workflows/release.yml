@@ -11,12 +11,11 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 180
     container:
-      image: rust:1-bookworm
+      image: rust:1.100-bookworm
       options: --privileged # the packages are tried in namespaces
-    env:
-      CROSS_INSTALLER: rustup
     steps:
       - uses: actions/checkout@v4
+      - uses: ./.github/languages
       - uses: mamba-org/setup-micromamba@v2
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
@@ -43,6 +42,7 @@ jobs:
           cache: false
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.12"
+          python-version-file: .python-version
+      - run: rustup update stable
       - run: .ci/native
         shell: bash

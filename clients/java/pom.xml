@@ -8,11 +8,11 @@
   <licenses><license><name>Apache-2.0</name></license></licenses>
 
   <properties>
-    <maven.compiler.release>17</maven.compiler.release>
+    <maven.compiler.release>25</maven.compiler.release>
     <project.build.sourceEncoding>UTF-8</project.build.sourceEncoding>
-    <grpc.version>1.85.1</grpc.version>
-    <!-- The generated code runs with this release of protobuf-java and all later ones. -->
-    <protobuf.version>3.25.8</protobuf.version>
+    <grpc.version>1.86.0</grpc.version>
+    <!-- The release that gRPC depends on. The generated code also runs with all later ones. -->
+    <protobuf.version>3.25.9</protobuf.version>
   </properties>
 
   <dependencies>
@@ -27,18 +27,17 @@
       <plugin>
         <groupId>io.github.ascopes</groupId>
         <artifactId>protobuf-maven-plugin</artifactId>
-        <!-- Later releases need Maven 3.9, and Debian 12 has 3.8. -->
-        <version>3.10.3</version>
+        <version>5.1.14</version>
         <configuration>
           <sourceDirectories><sourceDirectory>${project.basedir}/../../proto</sourceDirectory></sourceDirectories>
           <includes><include>meridian/v1/*.proto</include></includes>
           <embedSourcesInClassOutputs>true</embedSourcesInClassOutputs>
-          <protocVersion>${protobuf.version}</protocVersion>
-          <binaryMavenPlugins>
-            <binaryMavenPlugin>
+          <protoc>${protobuf.version}</protoc>
+          <plugins>
+            <plugin kind="binary-maven">
               <groupId>io.grpc</groupId><artifactId>protoc-gen-grpc-java</artifactId><version>${grpc.version}</version>
-            </binaryMavenPlugin>
-          </binaryMavenPlugins>
+            </plugin>
+          </plugins>
         </configuration>
         <executions><execution><goals><goal>generate</goal></goals></execution></executions>
       </plugin>
@@ -48,7 +47,7 @@
         <configuration><compilerArgs><arg>-Xlint:all</arg><arg>-Werror</arg></compilerArgs></configuration>
       </plugin>
       <plugin><artifactId>maven-resources-plugin</artifactId><version>3.5.0</version></plugin>
-      <plugin><artifactId>maven-surefire-plugin</artifactId><version>3.6.1</version></plugin>
+      <plugin><artifactId>maven-surefire-plugin</artifactId><version>3.7.0</version></plugin>
       <plugin><artifactId>maven-jar-plugin</artifactId><version>3.5.1</version></plugin>
       <plugin><artifactId>maven-install-plugin</artifactId><version>3.2.0</version></plugin>
       <plugin>
@@ -62,7 +61,7 @@
       <plugin>
         <groupId>com.diffplug.spotless</groupId>
         <artifactId>spotless-maven-plugin</artifactId>
-        <version>3.11.0</version>
+        <version>3.12.0</version>
         <configuration><java><palantirJavaFormat/></java></configuration>
       </plugin>
     </plugins>

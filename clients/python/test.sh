@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Builds the Python client, checks its types, and runs its tests against a real cluster. Arguments are those of pytest.
-# Needs Python 3.10 or newer with venv, PyPI, and target/debug/meridian or MERIDIAN_PROGRAM.
+# Needs Python 3.15 or newer with venv, PyPI, and target/debug/meridian or MERIDIAN_PROGRAM.
 # With the argument --lint, it only checks format and types, and builds nothing.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")"
@@ -13,7 +13,7 @@ export CARGO_TARGET_DIR=$PWD/../../target
 # What may be missing is asked for before anything is built.
 python=$CARGO_TARGET_DIR/python/bin/python
 if [ ! -x "$python" ]; then
-  python3 -c 'import sys; sys.exit(sys.version_info < (3, 10))' || die "the tests of the Python client need python3, 3.10 or newer"
+  python3 -c 'import sys; sys.exit(sys.version_info < (3, 15))' || die "the tests of the Python client need python3, 3.15 or newer"
   if ! python3 -m venv "$CARGO_TARGET_DIR/python"; then
     rm -rf "$CARGO_TARGET_DIR/python"
     die "python3 cannot make a virtual environment; on Debian, install python3-venv"

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Lints the recipes of docs/use/grpc.md, and runs them against real nodes. Arguments are those of pytest.
-# Needs Python 3.10 or newer with venv, Node.js 20 or newer, PyPI, npm, and target/debug/meridian or MERIDIAN_PROGRAM.
+# Needs Python 3.15 or newer with venv, Node.js 26 or newer, PyPI, npm, and target/debug/meridian or MERIDIAN_PROGRAM.
 # With the argument --lint, it runs no recipe, and needs no program.
 set -euo pipefail
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)

@@ -3,7 +3,7 @@
 
 # For a release, zig links the client with the symbols of an old C library.
 install_maturin() {
-  local wanted=('maturin>=1.10,<2')
+  local wanted=('maturin>=1.17,<2')
   [ "$KINDS" != release ] || wanted=(maturin==1.17.3 ziglang==0.17.1)
   python3 -m venv "$DIR/python" || die "cannot make a virtual environment: install python3-venv, or add --no-wheels"
   "$DIR/python/bin/pip" install --quiet --disable-pip-version-check "${wanted[@]}" ||

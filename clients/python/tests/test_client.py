@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import pickle
-import select
 import signal
 import socket
 import subprocess
@@ -190,6 +189,15 @@ print(client.keyspace().count())
     assert (ended.stdout.strip().isdigit(), ended.stderr) == (True, "")
 
 
+def is_running(pid: int) -> bool:
+    """Some builds of Python lack `os.pidfd_open`."""
+    try:
+        with open(f"/proc/{pid}/status") as status:
+            return "State:\tZ" not in status.read()
+    except FileNotFoundError, ProcessLookupError:
+        return False
+
+
 def test_a_cluster_ends_with_the_process_that_started_it() -> None:
     program = """
 from meridian_kv.testing import Cluster
@@ -200,13 +208,14 @@ input()
     command = [sys.executable, "-c", program]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as starter:
         assert starter.stdout is not None
-        keeper = os.pidfd_open(int(starter.stdout.readline()))
-        try:
-            starter.kill()
-            ended, _, _ = select.select([keeper], [], [], 60)
-        finally:
-            os.close(keeper)
-    assert ended, "the process that runs the cluster still runs"
+        keeper = int(starter.stdout.readline())
+        assert is_running(keeper)
+        starter.kill()
+
+    deadline = time.monotonic() + 60
+    while is_running(keeper):
+        assert time.monotonic() < deadline, "the process that runs the cluster still runs"
+        time.sleep(0.05)
 
 
 def test_commands_for_operators(meridian_client: Client) -> None:

@@ -65,7 +65,7 @@ export async function startCluster(...args: string[]): Promise<Cluster> {
   };
 
   const lines = createInterface(keeper.stdout)[Symbol.asyncIterator]();
-  const nextLine = async () => (await within(lines.next(), PATIENCE_MS))?.value as string | undefined;
+  const nextLine = async () => (await within(lines.next(), PATIENCE_MS))?.value;
   // After a failed write, no answer comes.
   keeper.stdin.on('error', () => {});
   const ask = async (verb: string, node: number): Promise<void> => {

@@ -6,15 +6,15 @@
   <version>0</version>
 
   <properties>
-    <maven.compiler.release>17</maven.compiler.release>
+    <maven.compiler.release>25</maven.compiler.release>
     <project.build.sourceEncoding>UTF-8</project.build.sourceEncoding>
   </properties>
 
   <dependencies>
     <dependency><groupId>io.meridian</groupId><artifactId>meridian-client</artifactId><version>0.8.0</version></dependency>
     <!-- For the examples of the page. -->
-    <dependency><groupId>com.google.code.gson</groupId><artifactId>gson</artifactId><version>2.14.0</version></dependency>
-    <dependency><groupId>io.opentelemetry</groupId><artifactId>opentelemetry-sdk</artifactId><version>1.68.0</version><scope>provided</scope></dependency>
+    <dependency><groupId>com.google.code.gson</groupId><artifactId>gson</artifactId><version>2.15.0</version></dependency>
+    <dependency><groupId>io.opentelemetry</groupId><artifactId>opentelemetry-sdk</artifactId><version>1.69.1</version><scope>provided</scope></dependency>
   </dependencies>
 
   <build>
@@ -27,11 +27,11 @@
       <plugin><artifactId>maven-jar-plugin</artifactId><version>3.5.1</version></plugin>
       <!-- With its defaults, as the page promises. -->
       <plugin><artifactId>maven-shade-plugin</artifactId><version>3.6.2</version></plugin>
-      <plugin><artifactId>maven-dependency-plugin</artifactId><version>3.8.1</version></plugin>
+      <plugin><artifactId>maven-dependency-plugin</artifactId><version>3.11.0</version></plugin>
       <plugin>
         <groupId>com.diffplug.spotless</groupId>
         <artifactId>spotless-maven-plugin</artifactId>
-        <version>3.11.0</version>
+        <version>3.12.0</version>
         <configuration><java><palantirJavaFormat/></java></configuration>
       </plugin>
     </plugins>

@@ -23,23 +23,24 @@ echo '{"type": "module"}' >package.json
 client=$(cd ../meridian-source/clients/typescript && pwd)
 (cd "$client" && npm run --silent lint && npm run --silent reference)
 
-npm install --save-exact ../shop/meridian-kv-*.tgz @opentelemetry/api@1.9.0 @opentelemetry/sdk-trace-node@2.12.2 esbuild@0.28.2
+# The SDK accepts no later release of the API.
+npm install --save-exact ../shop/meridian-kv-*.tgz @opentelemetry/api@1.9.1 @opentelemetry/sdk-trace-node@2.12.2 esbuild@0.28.2
 cp "$here"/*.ts "$here"/*.cts "$root/benches/clients/rates.ts" "$root"/examples/*/*.ts ../shop/shop.ts .
 cat >tsconfig.json <<JSON
-{"compilerOptions": {"strict": true, "target": "es2022", "lib": ["es2023", "esnext.disposable"], "module": "nodenext",
+{"compilerOptions": {"strict": true, "target": "esnext", "module": "nodenext", "types": ["node"],
   "typeRoots": ["$client/node_modules/@types"]}}
 JSON
 PATH=$client/node_modules/.bin:$PATH
 prettier --check --log-level warn --print-width 120 --single-quote ./*.ts ./*.cts
 eslint --config "$client/eslint.config.mjs" --max-warnings 0 ./*.ts ./*.cts
 tsc
+# Programs with older settings must still compile.
 for modules in commonjs:node10 node16:node16 preserve:bundler; do
-  tsc --noEmit --strict --skipLibCheck --esModuleInterop --target es2022 --lib es2023,esnext.disposable \
+  tsc --ignoreConfig --ignoreDeprecations 6.0 --noEmit --strict --skipLibCheck --esModuleInterop \
+    --target es2022 --lib es2023,esnext.disposable --types node \
     --typeRoots "$client/node_modules/@types" --module "${modules%:*}" --moduleResolution "${modules#*:}" required.cts
 done
-# A Node.js that cannot require ES modules may not know the flag that turns this off.
-flag=$(node --print "process.features.require_module ? '--no-experimental-require-module' : '--no-warnings'")
-node "$flag" required.cjs
+node --no-require-module required.cjs
 node "$here/uptime.mjs" "$PWD/node_modules/meridian-kv/dist/connection/uptime.js"
 node "$here/interface.mjs" "$client" >../interface.txt
 cd ..

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import inspect
-import sys
 from collections.abc import Callable, Coroutine, Generator
 from contextlib import AbstractAsyncContextManager
 from functools import wraps
@@ -47,6 +46,5 @@ def enterable(method: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, Enteri
     def wrapped(*args: P.args, **named: P.kwargs) -> Entering[T]:
         return Entering(method(*args, **named))
 
-    if sys.version_info >= (3, 12):
-        inspect.markcoroutinefunction(wrapped)  # for mocks, which look whether a method is awaited
+    inspect.markcoroutinefunction(wrapped)  # for mocks, which look whether a method is awaited
     return wrapped

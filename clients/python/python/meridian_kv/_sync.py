@@ -26,7 +26,7 @@ from ._results import BatchWritten, Event, Expiry, Page
 from ._time import Moment, version_of
 
 if TYPE_CHECKING:
-    from typing_extensions import Self
+    from typing import Self
 
 #: The type of the keys that a keyspace returns: `bytes`, or `int` for a keyspace of integers.
 K = TypeVar("K", bytes, int)

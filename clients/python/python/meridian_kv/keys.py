@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, SupportsIndex
 from urllib.parse import unquote
 
 if TYPE_CHECKING:
-    from typing_extensions import Self  # noqa: UP035 (Python 3.10 lacks it)
+    from typing import Self
 
 __all__ = ["Float", "Int", "end_of", "key", "parts"]
 

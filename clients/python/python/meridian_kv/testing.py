@@ -26,7 +26,7 @@ from ._async import AsyncClient
 from ._sync import Client
 
 if TYPE_CHECKING:
-    from typing_extensions import Self
+    from typing import Self
 
 #: How long a cluster may take to start.
 START_SECONDS = 60.0
