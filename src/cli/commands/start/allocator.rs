@@ -47,7 +47,7 @@ pub(crate) fn return_freed_memory(runtime: &Runtime) -> io::Result<()> {
 /// Removes the delay in a small container, unless the user has chosen one.
 ///
 /// A crowd of clients frees tens of megabytes in a second, which is the whole reserve of such a node. Even 50 ms keep 30 MiB.
-/// No delay costs no measurable CPU time, because steady loads reuse their pages.
+/// Without a delay, puts take about a tenth more CPU time, because their large buffers are returned each time.
 pub(super) fn fit_to_container() {
     if std::env::var_os(DELAY_VARIABLE).is_none() && meridian_server::is_small_process() {
         mimalloc::option_set(mi_option_purge_delay, 0);
