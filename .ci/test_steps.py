@@ -288,7 +288,11 @@ class Changed(WithRealOrder):
 
 class Incremental(InFolder):
     def cargo_env(self) -> dict[str, str]:
-        others = {name: value for name, value in os.environ.items() if not name.startswith("CARGO_")}
+        """A contributor's environment. On a CI server, cargo ignores a profile's setting for incremental builds."""
+        ci_markers = ("CI", "TF_BUILD")
+        others = {
+            name: value for name, value in os.environ.items() if not name.startswith("CARGO_") and name not in ci_markers
+        }
         return others | {"CARGO_HOME": str(self.folder)}
 
     def turn(self, state: str) -> int:
