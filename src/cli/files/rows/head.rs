@@ -8,6 +8,7 @@
 //! | it has text where all other rows have a digit | `part` above `P-1` and `P-2` |
 //! | one of its cells behind the first is a usual name | `fruit,colour` |
 //! | it has more than two cells, all different and none a number | `Tier,Futter,Pfleger` |
+//! | it begins with a usual name, and only its cells lack capitals | `name,town` above `Anna,Oslo` and `Ben,Rome` |
 
 use super::fields::{Dialect, decoded};
 
@@ -139,6 +140,16 @@ impl Head {
         is_text && later.peek().is_some() && later.all(has_digit)
     }
 
+    /// Whether this row has only small letters, and every cell of the later rows begins with a capital.
+    fn differs_in_case(&self, at: usize) -> bool {
+        let is_small = |cell: &String| !cell.is_empty() && cell.chars().all(char::is_lowercase);
+        let is_capitalized = |row: &Sample| row.cells.iter().all(|cell| cell.starts_with(char::is_uppercase));
+
+        // A single later row could differ by chance.
+        let later = &self.rows[at + 1..];
+        self.rows[at].cells.iter().all(is_small) && later.len() >= 2 && later.iter().all(is_capitalized)
+    }
+
     /// Whether this row shows any sign of a header.
     pub(super) fn is_header(&self, at: usize) -> bool {
         let Some(row @ Sample { cells, .. }) = self.rows.get(at) else { return false };
@@ -148,7 +159,8 @@ impl Head {
         };
         let has_name = cells.iter().skip(1).any(|cell| is_name(cell));
         let is_wide = cells.len() > 2 && (is_name(&cells[0]) || cells.iter().enumerate().take(SAMPLE_ROWS).all(is_own));
-        let has_signs = has_name || is_wide || (0..cells.len()).any(|column| self.differs_in(at, column));
+        let is_set_off = cells.len() == 2 && is_name(&cells[0]) && self.differs_in_case(at);
+        let has_signs = has_name || is_wide || is_set_off || (0..cells.len()).any(|column| self.differs_in(at, column));
         row.has_only_names() || has_signs && !cells[0].contains(|c: char| c.is_ascii_digit())
     }
 }

@@ -192,3 +192,17 @@ fn keys_that_look_like_comments_are_loaded() {
     let list = ReadOptions { key_column: Some("1".to_owned()), header: Some(0), ..of(RecordFormat::Csv) };
     assert_eq!(read_with(BYTES, &list, "#one\n#two\nthree\n").rows, "#one=|#two=|three=");
 }
+
+#[test]
+fn small_letters_above_capitals_are_a_header_only_after_a_usual_name() {
+    for end in ["\n", "\r\n", "\r"] {
+        let file = ["name,town", "Anna,Oslo", "Ben,Rome\n"].join(end);
+        loads(file, "Anna=Oslo|Ben=Rome", "add --no-header");
+    }
+
+    loads("cleo,bern\nAnna,Oslo\nBen,Rome\n", "cleo=bern|Anna=Oslo|Ben=Rome", "add --header");
+    loads("name,anna\nTown,Oslo\n", "name=anna|Town=Oslo", "add --header");
+    loads("name,anna\nTown,Oslo\npet,cat\n", "name=anna|Town=Oslo|pet=cat", "add --header");
+    loads("name,Anna\nTown,Oslo\nPet,Cat\n", "name=Anna|Town=Oslo|Pet=Cat", "add --header");
+    loads("name\ttown\nAnna\tOslo\nBen\tRome\n", "name=town|Anna=Oslo|Ben=Rome", "add --header");
+}
