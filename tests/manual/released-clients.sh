@@ -30,6 +30,13 @@ fi
 peaks=clients/conformance/tests/test_peaks.py
 [ "$1" != 0.7 ] || cp "$ROOT/$peaks" "$checkout/$peaks"
 
+# One old test of the Python library calls `os.pidfd_open`, which some builds of Python lack. The library does not call it.
+if ! python3 -c 'import os; os.pidfd_open' 2>/dev/null; then
+  left_out=tests/test_client.py::test_a_cluster_ends_with_the_process_that_started_it
+  printf 'warning: this Python cannot run %s\n' "$left_out" >&2
+  export PYTEST_ADDOPTS="${PYTEST_ADDOPTS:-} --deselect $left_out"
+fi
+
 unset CARGO_TARGET_DIR
 export MERIDIAN_PROGRAM INSTALLED_CLIENTS=$folder/clients
 exec "$checkout/clients/test.sh" "${@:2}"
