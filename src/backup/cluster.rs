@@ -11,7 +11,7 @@ use super::{
 };
 use futures_util::future::{BoxFuture, try_join};
 use meridian_base::{
-    error::{Error, ErrorKind, Reason},
+    error::{Error, ErrorKind},
     key::{KeyspaceId, VERSION_COUNTER_BITS},
 };
 use meridian_client::Client;
@@ -93,7 +93,7 @@ pub(crate) async fn now_ms(cluster: &dyn Cluster) -> Result<u64, Error> {
 }
 
 pub(crate) fn mismatched() -> Error {
-    Error::new(Reason::Internal, "an answer does not match its request")
+    Error::new(ErrorKind::Internal, "an answer does not match its request")
 }
 
 /// A cluster that is reached with the client library.
@@ -170,7 +170,7 @@ impl Cluster for Connected {
             let admin = self.client.admin();
             match self.insist(|| admin.partitions(keyspace)).await {
                 Err(error) if error.kind() == ErrorKind::PermissionDenied => Ok(true),
-                Err(error) if error.reason != Reason::KeyspaceUnknown => Err(error),
+                Err(error) if error.kind() != ErrorKind::KeyspaceUnknown => Err(error),
                 _ => Ok(false),
             }
         })
@@ -181,7 +181,7 @@ impl Cluster for Connected {
             let known = self.client.router().routing().map();
             match self.client.admin().status().await.map_err(Error::from) {
                 Ok(status) => !status.cluster_id.is_empty() && status.cluster_id != known.cluster_id(),
-                Err(error) => error.reason == Reason::ClusterMismatch,
+                Err(error) => error.kind() == ErrorKind::ClusterMismatch,
             }
         })
     }
@@ -197,7 +197,10 @@ impl Cluster for Connected {
                 let (keyspaces, status) = try_join(admin.keyspaces(), admin.status()).await?;
                 let answering = status.cluster_id;
                 if keyspaces.is_empty() && answering.is_empty() {
-                    return Err(Error::new(Reason::NotInitialized, "the node that answers is still forming a cluster"));
+                    return Err(Error::new(
+                        ErrorKind::NotInitialized,
+                        "the node that answers is still forming a cluster",
+                    ));
                 }
                 Ok((keyspaces, answering))
             });
@@ -205,7 +208,7 @@ impl Cluster for Connected {
             // Nodes of 0.4 behind a load balancer answer for any cluster. Their rows must not go into this target.
             if !answering.is_empty() && answering != map.cluster_id() {
                 let message = format!("another cluster answers at these addresses now: {answering}");
-                return Err(Error::new(Reason::ClusterMismatch, message));
+                return Err(Error::new(ErrorKind::ClusterMismatch, message));
             }
             Ok((map.cluster_id().to_owned(), keyspaces.into_iter().map(|keyspace| Shape::of(keyspace, &map)).collect()))
         })

@@ -5,7 +5,7 @@
 //! as many bytes.
 
 use crate::{
-    error::{Error, Reason},
+    error::{Error, ErrorKind},
     key::{Span, Tokens},
 };
 use bytes::Bytes;
@@ -23,7 +23,7 @@ pub struct DecodeError {
 
 impl From<DecodeError> for Error {
     fn from(error: DecodeError) -> Self {
-        Self::new(Reason::Corrupt, error.to_string())
+        Self::new(ErrorKind::Corrupt, error.to_string())
     }
 }
 

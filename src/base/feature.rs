@@ -22,7 +22,7 @@
 //! 2. Where it would be proposed or sent, call [`ClusterLevel::require`]. The user then reads what to do.
 //! 3. Reading needs no check: a release reads all formats of the levels that it knows.
 
-use crate::error::{Error, Outcome, Reason};
+use crate::error::{Error, ErrorKind, Outcome};
 use std::{
     fmt,
     sync::{
@@ -85,7 +85,7 @@ impl Level {
              other nodes run",
             Self::LATEST
         );
-        Err(Error::new(Reason::VersionMismatch, message))
+        Err(Error::new(ErrorKind::VersionMismatch, message))
     }
 }
 
@@ -131,7 +131,7 @@ impl ClusterLevel {
             "{what} needs feature level {level}, and the cluster has level {now}; when all nodes run the new release, \
              run `meridian cluster upgrade`"
         );
-        Err(Error::new(Reason::VersionMismatch, message).with("feature_level", now).outcome(Outcome::NotApplied))
+        Err(Error::new(ErrorKind::VersionMismatch, message).with("feature_level", now).outcome(Outcome::NotApplied))
     }
 
     /// Checks that a node whose release knows `highest` can belong to the cluster. `node` is its id or address.
@@ -147,7 +147,7 @@ impl ClusterLevel {
             "{node} runs an older release, which knows only feature level {highest}, and the cluster has level {now}: \
              install the release that the other nodes run"
         );
-        Err(Error::new(Reason::VersionMismatch, message).with("node", node).with("feature_level", now))
+        Err(Error::new(ErrorKind::VersionMismatch, message).with("node", node).with("feature_level", now))
     }
 
     /// Notes that the cluster has this level. A level below the known one is old news, and ignored.
@@ -166,7 +166,7 @@ mod tests {
         assert_eq!(level.get(), Level::FIRST);
         assert!(level.is_at_least(Level::FIRST) && !level.is_at_least(Level::SECOND));
         let refused = level.require(Level::SECOND, "an expiry time").unwrap_err();
-        assert_eq!((refused.reason, refused.outcome), (Reason::VersionMismatch, Some(Outcome::NotApplied)));
+        assert_eq!((refused.kind(), refused.outcome), (ErrorKind::VersionMismatch, Some(Outcome::NotApplied)));
         assert!(refused.message.starts_with("an expiry time needs feature level 2"), "{refused}");
         assert!(refused.message.contains("`meridian cluster upgrade`"), "{refused}");
         let shared = level.clone();
@@ -182,7 +182,7 @@ mod tests {
         level.raise(Level::SECOND);
         assert_eq!(level.admit("n3", Level::SECOND), Ok(()));
         let refused = level.admit("n3", Level::from_number(0)).unwrap_err();
-        assert_eq!(refused.reason, Reason::VersionMismatch);
+        assert_eq!(refused.kind(), ErrorKind::VersionMismatch);
         assert!(refused.message.starts_with("n3 runs an older release"), "{refused}");
         assert_eq!(Level::LATEST.ensure_known(), Ok(()));
         assert!(Level(Level::LATEST.0 + 1).ensure_known().is_err());

@@ -4,7 +4,7 @@
 //! * the exit code depends on what happened, not on the command;
 //! * if a write may or may not have happened, the exit code is always [`OUTCOME_UNKNOWN`].
 
-use meridian_base::error::{Code, Error, ErrorKind, KIND_FACT, Outcome, Reason};
+use meridian_base::error::{Code, Error, ErrorKind, Outcome};
 use meridian_client as client;
 use meridian_server::StartError;
 use std::{fmt, io};
@@ -83,10 +83,13 @@ impl Failure {
 /// The exit code for an error of the API.
 #[must_use]
 pub fn exit_code_of(error: &Error) -> u8 {
-    if error.outcome == Some(Outcome::Unknown) || error.reason == Reason::OutcomeUnknown {
+    if error.outcome == Some(Outcome::Unknown) || error.kind() == ErrorKind::OutcomeUnknown {
         return OUTCOME_UNKNOWN;
     }
-    match error.reason.code() {
+    match error.kind().code() {
+        // These two have the exit codes of what they mean to a script: out of time, and a missing row.
+        _ if error.kind() == ErrorKind::TransactionConflict => UNAVAILABLE,
+        _ if error.kind() == ErrorKind::RequirementFailed => NOT_FOUND,
         Code::InvalidArgument => USAGE,
         Code::NotFound => NOT_FOUND,
         Code::Unavailable | Code::DeadlineExceeded | Code::ResourceExhausted => UNAVAILABLE,
@@ -108,42 +111,42 @@ pub fn advice(error: &Error) -> Option<&'static str> {
              use conditions (--if-absent, --if-version)",
         );
     }
-    let is = |kind| error.kind() == kind;
-    Some(match error.reason {
-        _ if is(ErrorKind::HistoryCompacted) => "read the rows again, and watch them without --from",
-        _ if is(ErrorKind::DiskFull) => {
+    Some(match error.kind() {
+        ErrorKind::HistoryCompacted => "read the rows again, and watch them without --from",
+        ErrorKind::DiskFull => {
             "see `meridian cluster doctor`, and \"Full disk\" in docs/operate/operations.md \
              (`meridian docs operations#full-disk`)"
         }
-        _ if is(ErrorKind::QuotaExceeded) || is(ErrorKind::RateLimited) => {
+        ErrorKind::QuotaExceeded | ErrorKind::RateLimited => {
             "`meridian keyspace quota` and `meridian user quota` show and change quotas"
         }
-        Reason::NoQuorum | Reason::LeaderUnknown => {
+        ErrorKind::NoQuorum | ErrorKind::LeaderUnknown | ErrorKind::RowLocked => {
             "see `meridian cluster status`; reads still work with --consistency eventual"
         }
         // Only an error of a partition has this fact. Other nodes may run.
-        Reason::Unreachable if error.metadata.iter().any(|(name, _)| name == "asked") => {
+        ErrorKind::Unreachable if error.metadata.iter().any(|(name, _)| name == "asked") => {
             "start the nodes that did not answer; `meridian cluster doctor` shows which partitions are unavailable"
         }
-        Reason::Unreachable => {
+        ErrorKind::Unreachable => {
             "check that a node runs at one of the --endpoints (or MERIDIAN_ENDPOINTS); `meridian dev` starts a cluster"
         }
-        Reason::NotInitialized => "form the cluster once with `meridian init`, when all nodes run",
-        Reason::DeadlineExceeded => "try again, with a longer --deadline if it keeps happening",
-        Reason::TooStale => "try again, allow more staleness, or read with --consistency linearizable",
-        Reason::Overloaded => "send less at once, or try again later",
-        Reason::MemoryFull => {
+        ErrorKind::NotInitialized => "form the cluster once with `meridian init`, when all nodes run",
+        ErrorKind::DeadlineExceeded | ErrorKind::TransactionConflict => {
+            "try again, with a longer --deadline if it keeps happening"
+        }
+        ErrorKind::TooStale => "try again, allow more staleness, or read with --consistency linearizable",
+        ErrorKind::Overloaded => "send less at once, or try again later",
+        ErrorKind::MemoryFull => {
             "see what takes the memory with `meridian partition list --all`, or raise memory.bytes_max"
         }
-        Reason::KeyspaceUnknown => "see `meridian keyspace list`, or create it with `meridian keyspace create`",
-        Reason::KeyspaceExists => "see `meridian keyspace show`; choose another name or the same settings",
-        Reason::RangeInverted => "swap --from and --to; for descending order use --reverse",
-        Reason::NotANumber => "`kv incr` works on decimal numbers only; see the value with `kv get`",
-        Reason::CrossPartition => "finish the upgrade with `meridian cluster upgrade`, or write within one partition",
-        Reason::SessionExpired => "run the command again: it opens a new session",
-        Reason::SessionAhead => "ask through another node, and set the clock of this one right",
-        Reason::Corrupt => "see the log of the node that answered; other replicas can still serve",
-        Reason::Internal => "this is a bug in Meridian; please report it with the node's log",
+        ErrorKind::KeyspaceUnknown => "see `meridian keyspace list`, or create it with `meridian keyspace create`",
+        ErrorKind::KeyspaceExists => "see `meridian keyspace show`; choose another name or the same settings",
+        ErrorKind::RangeInverted => "swap --from and --to; for descending order use --reverse",
+        ErrorKind::NotANumber => "`kv incr` works on decimal numbers only; see the value with `kv get`",
+        ErrorKind::SessionExpired => "run the command again: it opens a new session",
+        ErrorKind::SessionAhead => "ask through another node, and set the clock of this one right",
+        ErrorKind::Corrupt => "see the log of the node that answered; other replicas can still serve",
+        ErrorKind::Internal => "this is a bug in Meridian; please report it with the node's log",
         _ => return None,
     })
 }
@@ -160,10 +163,10 @@ impl fmt::Display for Failure {
                     write!(f, "`{}` ", error.field)?;
                 }
                 f.write_str(&error.message)?;
-                for (name, value) in error.metadata.iter().filter(|(name, _)| name != KIND_FACT) {
+                for (name, value) in &error.metadata {
                     write!(f, "\n  {name}: {value}")?;
                 }
-                if error.reason == Reason::InvalidField && !error.field.is_empty() {
+                if error.kind() == ErrorKind::InvalidField && !error.field.is_empty() {
                     write!(f, "\n  field: {}", error.field)?;
                 }
                 if let Some(outcome) = error.outcome {
@@ -225,39 +228,83 @@ impl From<io::Error> for Failure {
 mod tests {
     use super::*;
 
-    fn code(reason: Reason) -> u8 {
-        exit_code_of(&Error::new(reason, ""))
-    }
+    /// What programs and scripts see of each kind: its gRPC code, whether a retry can help, the exit code, and the field `reason`.
+    const PROMISED: &str = "
+        NOT_LEADER             9  retry  5  NOT_LEADER
+        WRONG_PARTITION        9  retry  5  WRONG_PARTITION
+        LEADER_UNKNOWN        14  retry  5  LEADER_UNKNOWN
+        NO_QUORUM             14  retry  5  NO_QUORUM
+        UNREACHABLE           14  retry  5  UNREACHABLE
+        STOPPING              14  retry  5  STOPPING
+        OUTCOME_UNKNOWN        2  retry  6  OUTCOME_UNKNOWN
+        DEADLINE_EXCEEDED      4  final  5  DEADLINE_EXCEEDED
+        TOO_STALE              9  retry  5  TOO_STALE
+        OVERLOADED             8  retry  5  OVERLOADED
+        MEMORY_FULL            8  retry  5  MEMORY_FULL
+        KEY_TOO_LARGE          3  final  2  KEY_TOO_LARGE
+        VALUE_TOO_LARGE        3  final  2  VALUE_TOO_LARGE
+        BATCH_TOO_LARGE        3  final  2  BATCH_TOO_LARGE
+        RANGE_INVERTED         3  final  2  RANGE_INVERTED
+        KEY_OUT_OF_DOMAIN      3  final  2  KEY_OUT_OF_DOMAIN
+        INVALID_FIELD          3  final  2  INVALID_FIELD
+        PAGE_TOKEN_INVALID     3  final  2  PAGE_TOKEN_INVALID
+        CROSS_PARTITION        9  final  1  CROSS_PARTITION
+        SEQUENCE_REUSED        3  final  2  SEQUENCE_REUSED
+        SESSION_EXPIRED       10  final  1  SESSION_EXPIRED
+        SESSION_AHEAD          9  final  1  SESSION_AHEAD
+        NOT_FOUND              5  final  3  NOT_FOUND
+        NOT_A_NUMBER           9  final  1  NOT_A_NUMBER
+        NUMBER_OVERFLOW        9  final  1  NUMBER_OVERFLOW
+        KEYSPACE_UNKNOWN       5  final  3  KEYSPACE_UNKNOWN
+        KEYSPACE_EXISTS        6  final  1  KEYSPACE_EXISTS
+        NAME_INVALID           3  final  2  NAME_INVALID
+        NOT_INITIALIZED       14  retry  5  NOT_INITIALIZED
+        CLUSTER_MISMATCH       9  final  1  CLUSTER_MISMATCH
+        IDENTITY_MISMATCH      9  final  1  IDENTITY_MISMATCH
+        NODE_UNKNOWN           5  final  3  NODE_UNKNOWN
+        NODE_REMOVED           9  final  1  NODE_REMOVED
+        NODE_NEEDED            9  final  1  NODE_NEEDED
+        VERSION_MISMATCH       9  final  1  VERSION_MISMATCH
+        CORRUPT               15  final  1  CORRUPT
+        INTERNAL              13  final  1  INTERNAL
+        UNAUTHENTICATED       16  final  1  IDENTITY_MISMATCH
+        PERMISSION_DENIED      7  final  1  IDENTITY_MISMATCH
+        TRANSACTION_CONFLICT  10  final  5  DEADLINE_EXCEEDED
+        REQUIREMENT_FAILED     9  final  3  NOT_FOUND
+        HISTORY_COMPACTED     11  final  1  SESSION_EXPIRED
+        ROW_LOCKED            14  retry  5  LEADER_UNKNOWN
+        DISK_FULL              8  retry  5  MEMORY_FULL
+        QUOTA_EXCEEDED         8  retry  5  MEMORY_FULL
+        RATE_LIMITED           8  retry  5  OVERLOADED
+        LEASE_ENDED            5  final  3  NOT_FOUND
+    ";
 
     #[test]
-    fn exit_codes_follow_the_reason() {
-        assert_eq!(code(Reason::KeyOutOfDomain), USAGE);
-        assert_eq!(code(Reason::RangeInverted), USAGE);
-        assert_eq!(code(Reason::KeyspaceUnknown), NOT_FOUND);
-        assert_eq!(code(Reason::NotFound), NOT_FOUND);
-        assert_eq!(code(Reason::NoQuorum), UNAVAILABLE);
-        assert_eq!(code(Reason::DeadlineExceeded), UNAVAILABLE);
-        assert_eq!(code(Reason::Overloaded), UNAVAILABLE);
-        assert_eq!(code(Reason::TooStale), UNAVAILABLE);
-        assert_eq!(code(Reason::OutcomeUnknown), OUTCOME_UNKNOWN);
-        assert_eq!(code(Reason::KeyspaceExists), ERROR);
-        assert_eq!(code(Reason::Internal), ERROR);
+    fn each_kind_keeps_its_code_its_retry_its_exit_code_and_its_reason() {
+        let words_of = |kind: &ErrorKind| {
+            let error = Error::new(*kind, "");
+            let sent = meridian_proto::v1::Error::from(&error);
+            let retry = if error.is_retryable() { "retry" } else { "final" };
+            format!("{} {} {retry} {} {}", kind.as_str(), sent.code, exit_code_of(&error), sent.reason)
+        };
+        let promised = PROMISED.trim().lines().map(|line| line.split_whitespace().collect::<Vec<_>>().join(" "));
+        assert_eq!(ErrorKind::ALL.iter().map(words_of).collect::<Vec<_>>(), promised.collect::<Vec<_>>());
     }
 
     #[test]
     fn an_unknown_outcome_decides_the_exit_code() {
-        for reason in Reason::ALL {
-            let error = Error::new(*reason, "").outcome(Outcome::Unknown);
-            assert_eq!(exit_code_of(&error), OUTCOME_UNKNOWN, "{reason:?}");
+        for kind in ErrorKind::ALL {
+            let error = Error::new(*kind, "").outcome(Outcome::Unknown);
+            assert_eq!(exit_code_of(&error), OUTCOME_UNKNOWN, "{kind:?}");
             assert!(advice(&error).is_some_and(|advice| advice.contains("read the key")));
-            let error = Error::new(*reason, "").outcome(Outcome::NotApplied);
-            assert_eq!(exit_code_of(&error) == OUTCOME_UNKNOWN, *reason == Reason::OutcomeUnknown, "{reason:?}");
+            let error = Error::new(*kind, "").outcome(Outcome::NotApplied);
+            assert_eq!(exit_code_of(&error) == OUTCOME_UNKNOWN, *kind == ErrorKind::OutcomeUnknown, "{kind:?}");
         }
     }
 
     #[test]
     fn an_error_is_printed_with_its_details_the_outcome_and_advice() {
-        let error = Error::new(Reason::NoQuorum, "1 of 3 members of p4 is in contact")
+        let error = Error::new(ErrorKind::NoQuorum, "1 of 3 members of p4 is in contact")
             .with("members", "n1 (here), n2 (silent 4 s), n3 (silent 4 s)")
             .outcome(Outcome::NotApplied);
         assert_eq!(
@@ -270,7 +317,7 @@ mod tests {
 
     #[test]
     fn the_advice_for_a_partition_that_does_not_answer_is_to_start_its_nodes() {
-        let silent = Error::new(Reason::Unreachable, "no member of the partition answered");
+        let silent = Error::new(ErrorKind::Unreachable, "no member of the partition answered");
         assert!(advice(&silent).is_some_and(|advice| advice.contains("--endpoints")));
         let of_partition = silent.with("asked", "n3: UNREACHABLE");
         assert!(advice(&of_partition).is_some_and(|advice| advice.contains("cluster doctor")));

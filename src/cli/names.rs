@@ -6,7 +6,7 @@
 //! that several nodes have.
 
 use super::{failure::Failure, options::Options, remote::Remote};
-use meridian_base::error::Reason;
+use meridian_base::error::ErrorKind;
 use meridian_node::config;
 use meridian_proto::v1;
 use std::{collections::BTreeMap, fmt};
@@ -140,7 +140,7 @@ pub(super) async fn keyspace_of(remote: &Remote, options: &Options, partition: u
             check_keyspace(options, partition, &explained.keyspace)?;
             Ok(Some(explained.keyspace))
         }
-        Err(error) if error.reason == Reason::WrongPartition => Ok(None),
+        Err(error) if error.kind() == ErrorKind::WrongPartition => Ok(None),
         Err(error) => Err(error.into()),
     }
 }

@@ -9,7 +9,7 @@ use super::{
 };
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use meridian_base::{
-    error::{Error, Outcome, Reason},
+    error::{Error, ErrorKind, Outcome},
     key::KeyKind,
 };
 use meridian_client::{
@@ -69,7 +69,7 @@ macro_rules! calls {
             pub async fn $name(&self, request: v1::$request) -> Result<v1::$reply, Error> {
                 match self.$run(Op::$op(request)).await? {
                     Answer::$result(reply) => Ok(reply),
-                    _ => Err(Error::new(Reason::Internal, "the answer does not match the request")),
+                    _ => Err(Error::new(ErrorKind::Internal, "the answer does not match the request")),
                 }
             })*
         }
@@ -141,7 +141,7 @@ impl Remote {
     pub async fn transact(&self, request: v1::TransactRequest) -> Result<v1::TransactReply, Error> {
         match self.client.run(Op::Transact(Transact { request, ..Default::default() }), self.deadline).await? {
             Answer::Transact(reply) => Ok(*reply),
-            _ => Err(Error::new(Reason::Internal, "the answer does not match the request")),
+            _ => Err(Error::new(ErrorKind::Internal, "the answer does not match the request")),
         }
     }
 
@@ -292,7 +292,7 @@ impl Remote {
     /// Ends a call at the deadline of requests.
     async fn in_time<T>(&self, call: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
         let late =
-            |_| Error::new(Reason::DeadlineExceeded, format!("no answer within {} ms", self.deadline.as_millis()));
+            |_| Error::new(ErrorKind::DeadlineExceeded, format!("no answer within {} ms", self.deadline.as_millis()));
         tokio::time::timeout(self.deadline, call).await.map_err(late)?
     }
 }
@@ -300,13 +300,13 @@ impl Remote {
 /// Adds what to do next when a keyspace could not be created or dropped. The advice that errors have otherwise is for
 /// reads and writes of rows.
 fn with_keyspace_advice(mut error: Error) -> Error {
-    if error.reason == Reason::DeadlineExceeded {
+    if error.kind() == ErrorKind::DeadlineExceeded {
         // The node may still execute the command.
         error.outcome.get_or_insert(Outcome::Unknown);
     }
     let next = if exit_code_of(&error) == OUTCOME_UNKNOWN {
         "see `meridian keyspace list` before you repeat the command"
-    } else if matches!(error.reason, Reason::NoQuorum | Reason::LeaderUnknown) {
+    } else if matches!(error.kind(), ErrorKind::NoQuorum | ErrorKind::LeaderUnknown) {
         "see `meridian cluster status`, and repeat the command when the placement driver has a leader"
     } else {
         return error;

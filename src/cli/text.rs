@@ -9,7 +9,7 @@
 use base64::{Engine as _, engine::general_purpose::STANDARD as BASE64};
 use bytes::Bytes;
 use meridian_base::{
-    error::{Error, Reason},
+    error::{Error, ErrorKind},
     key::{KeyKind, integer_key, integer_of_key, printable},
 };
 use serde::{Deserialize, Serialize};
@@ -151,7 +151,7 @@ fn integer(text: &[u8], max: u64) -> Result<u64, Error> {
 fn out_of_domain(text: &[u8], max: u64) -> Error {
     let shown = String::from_utf8_lossy(&text[..text.len().min(64)]).into_owned();
     Error::new(
-        Reason::KeyOutOfDomain,
+        ErrorKind::KeyOutOfDomain,
         format!("the key {shown} is not an integer in [0, {max}): the keyspace takes 0 to {}", max.saturating_sub(1)),
     )
     .in_field("key")
@@ -169,7 +169,7 @@ pub fn bytes_of_argument(text: &[u8], hex: bool) -> Result<Bytes, Error> {
     }
     let digits = text.strip_prefix(b"0x").unwrap_or(text);
     let wrong =
-        || Error::new(Reason::InvalidField, format!("{} is not hexadecimal: two digits per byte", printable(text)));
+        || Error::new(ErrorKind::InvalidField, format!("{} is not hexadecimal: two digits per byte", printable(text)));
     if !digits.len().is_multiple_of(2) {
         return Err(wrong());
     }
@@ -202,7 +202,7 @@ pub fn from_json(text: &str) -> Result<Bytes, Error> {
     match text.strip_prefix(BASE64_PREFIX) {
         None => Ok(Bytes::copy_from_slice(text.as_bytes())),
         Some(encoded) => BASE64.decode(encoded).map(Bytes::from).map_err(|error| {
-            Error::new(Reason::InvalidField, format!("{text:?} begins with b64: but is not base64: {error}"))
+            Error::new(ErrorKind::InvalidField, format!("{text:?} begins with b64: but is not base64: {error}"))
         }),
     }
 }
@@ -354,7 +354,7 @@ mod tests {
         assert_eq!(INTEGERS.tsv(&integer_key(7)), "7");
         for bad in ["1000", "-5", "x", "", "99999999999999999999999", "1.0"] {
             let error = INTEGERS.parse(bad.as_bytes()).unwrap_err();
-            assert_eq!(error.reason, Reason::KeyOutOfDomain);
+            assert_eq!(error.kind(), ErrorKind::KeyOutOfDomain);
             assert!(error.message.contains(bad) && error.message.contains("[0, 1000)"), "{}", error.message);
         }
     }

@@ -8,7 +8,7 @@ use super::{
     remote::{Repeat, unary::Unary},
     router::Caller as _,
 };
-use meridian_base::error::{self, Outcome, Reason};
+use meridian_base::error::{self, ErrorKind, Outcome};
 use meridian_proto::v1;
 use prost::Message;
 use std::time::Duration;
@@ -529,7 +529,7 @@ impl Admin {
 
     async fn call<R: Message + Default>(&self, call: Unary) -> Result<R, Error> {
         if self.deadline.is_zero() {
-            let error = error::Error::new(Reason::DeadlineExceeded, "the deadline is zero, so nothing was sent");
+            let error = error::Error::new(ErrorKind::DeadlineExceeded, "the deadline is zero, so nothing was sent");
             return Err(error.outcome(Outcome::NotApplied).into());
         }
         let call = if self.shares_connection { call.sharing_connection() } else { call };

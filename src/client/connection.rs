@@ -11,7 +11,7 @@ use super::{
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use meridian_base::{
-    error::{self, Outcome, Reason},
+    error::{self, ErrorKind, Outcome},
     feature::{ClusterLevel, Level},
     key::KeyKind,
 };
@@ -401,7 +401,7 @@ impl Client {
         match (self.remote().cluster_id(), owner.remote().cluster_id()) {
             (Some(ours), Some(theirs)) if ours != theirs => {
                 let message = format!("the {what} belongs to cluster {theirs}, not to {ours}");
-                Err(error::Error::new(Reason::ClusterMismatch, message).outcome(Outcome::NotApplied).into())
+                Err(error::Error::new(ErrorKind::ClusterMismatch, message).outcome(Outcome::NotApplied).into())
             }
             _ => Ok(()),
         }
@@ -422,7 +422,7 @@ impl Client {
     /// Executes an operation of the gRPC API, for programs that build its messages themselves.
     ///
     /// # Errors
-    /// Any [`Reason`](super::Reason).
+    /// Any [`ErrorKind`](super::ErrorKind).
     pub async fn execute(&self, op: v1::request::Op, deadline: Duration) -> Result<v1::reply::Result, Error> {
         Ok(self.run(op.into(), deadline).await?.into_api()?)
     }

@@ -144,7 +144,7 @@ pub(crate) fn confirms_absent(options: Option<&v1::ReadOptions>) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use meridian_base::error::Reason;
+    use meridian_base::error::ErrorKind;
 
     #[test]
     fn no_read_is_weaker_than_its_options_ask_for() {
@@ -161,6 +161,6 @@ mod tests {
         }
         assert_eq!(level(99, 0), refused("options.consistency"), "of a newer version");
         let options = v1::ReadOptions { on_unavailable: 99, ..Default::default() };
-        assert_eq!(ReadLevel::of(Some(&options)).unwrap_err().reason, Reason::InvalidField);
+        assert_eq!(ReadLevel::of(Some(&options)).unwrap_err().kind(), ErrorKind::InvalidField);
     }
 }

@@ -2,7 +2,7 @@
 
 use super::router::OLDEST_TOKEN_FACT;
 use bytes::Bytes;
-use meridian_base::error::{ErrorKind, Outcome, Reason};
+use meridian_base::error::{ErrorKind, Outcome};
 use std::{fmt, time::Duration};
 
 /// Why an operation failed, and for a write, whether it was applied.
@@ -24,17 +24,10 @@ use std::{fmt, time::Duration};
 pub struct Error(Box<meridian_base::error::Error>);
 
 impl Error {
-    /// The exact cause. Later releases may add causes, so a `match` needs a `_` arm.
+    /// The cause. Later releases may add causes, so a `match` needs a `_` arm.
     #[must_use]
     pub fn kind(&self) -> ErrorKind {
         self.0.kind()
-    }
-
-    /// The cause, as one of those that the first release had. For a newer cause it is the nearest old one. Prefer
-    /// [`kind`](Self::kind).
-    #[must_use]
-    pub fn reason(&self) -> Reason {
-        self.0.reason
     }
 
     /// A message for people: what was wrong, with which value, what the limit is, and what to do next. Its text may

@@ -13,7 +13,7 @@ pub use tuples::{FromParts, ToParts, end_of, key, parts};
 use super::Error;
 use bytes::Bytes;
 use meridian_base::{
-    error::Reason,
+    error::ErrorKind,
     key::{integer_key, integer_of_key, prefix_end},
 };
 use meridian_proto::v1;
@@ -63,7 +63,7 @@ impl KeyType for IntegerKeys {
     fn decode(key: Bytes) -> Result<u64, Error> {
         integer_of_key(&key).ok_or_else(|| {
             let what = "this keyspace does not hold integers; open it with Client::keyspace";
-            meridian_base::error::Error::new(Reason::KeyOutOfDomain, what).into()
+            meridian_base::error::Error::new(ErrorKind::KeyOutOfDomain, what).into()
         })
     }
 }

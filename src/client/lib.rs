@@ -134,7 +134,7 @@ pub use writes::{
     Batch, BatchWritten, CompareAndSet, Delete, DeleteRange, Expected, Increment, Put, SingleWrite, Write, Written,
 };
 
-pub use meridian_base::error::{ErrorKind, Outcome, Reason};
+pub use meridian_base::error::{ErrorKind, Outcome};
 
 /// Compiles the programs in `docs/use/rust.md` as documentation tests.
 #[cfg(doctest)]

@@ -9,7 +9,7 @@ use super::{
     router::{Caller, Router, RowWatch},
 };
 use futures_util::{StreamExt as _, TryStreamExt as _, stream::BoxStream};
-use meridian_base::error::{self, Reason};
+use meridian_base::error::{self, ErrorKind};
 use meridian_env as env;
 use meridian_proto::v1;
 use std::{
@@ -162,7 +162,7 @@ impl<K: KeyType> Mirror<K> {
             return Ok(());
         }
         let message = format!("the mirror has not received the write with version {version} in time");
-        Err(error::Error::new(Reason::DeadlineExceeded, message).into())
+        Err(error::Error::new(ErrorKind::DeadlineExceeded, message).into())
     }
 
     async fn until_same_at(&self, version: u64) {

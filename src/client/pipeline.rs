@@ -25,7 +25,7 @@ use super::{
     router::reminder::{self, REMIND_AFTER},
 };
 use futures_util::{Stream, StreamExt as _};
-use meridian_base::error::{Error, ErrorKind, Outcome, Reason};
+use meridian_base::error::{Error, ErrorKind, Outcome};
 use meridian_env as env;
 use meridian_proto::{
     self as proto,
@@ -271,8 +271,11 @@ impl Pipeline {
     }
 
     fn overloaded(&self) -> Error {
-        Error::new(Reason::Overloaded, format!("{IN_FLIGHT_MAX} requests to {} are in flight, the limit", self.address))
-            .outcome(Outcome::NotApplied)
+        Error::new(
+            ErrorKind::Overloaded,
+            format!("{IN_FLIGHT_MAX} requests to {} are in flight, the limit", self.address),
+        )
+        .outcome(Outcome::NotApplied)
     }
 }
 
@@ -390,7 +393,7 @@ impl Shared {
             }
             for request in self.take_late() {
                 let message = format!("{} did not answer in time", target.address());
-                request.fail(Error::new(Reason::DeadlineExceeded, message));
+                request.fail(Error::new(ErrorKind::DeadlineExceeded, message));
             }
         }
     }
@@ -415,7 +418,7 @@ impl Shared {
                 Ok(()) => unreachable(target.address(), "the connection was closed"),
                 Err(error) if is_denied(&error) => error,
                 Err(error) => {
-                    limit = limit.after(error.reason);
+                    limit = limit.after(error.kind());
                     unreachable(target.address(), &error.to_string())
                 }
             };
@@ -450,7 +453,7 @@ impl Shared {
         self.attempted.notify_waiters();
         let read = async {
             while let Some(reply) = answers.next().await.map_err(|status| proto::error_of(&status))? {
-                self.answer(reply).map_err(|error| Error::new(Reason::Unreachable, error.to_string()))?;
+                self.answer(reply).map_err(|error| Error::new(ErrorKind::Unreachable, error.to_string()))?;
             }
             Ok(())
         };
@@ -553,7 +556,7 @@ pub(super) fn is_denied(error: &Error) -> bool {
 }
 
 fn unreachable(address: &str, why: &str) -> Error {
-    Error::new(Reason::Unreachable, format!("{address}: {why}"))
+    Error::new(ErrorKind::Unreachable, format!("{address}: {why}"))
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ use super::{
 };
 use bytes::Bytes;
 use meridian_base::{
-    error::{Error, Reason},
+    error::{Error, ErrorKind},
     feature::{ClusterLevel, Level},
     key::{KeyKind, KeyspaceId, Layout, PartitionId, Span, Tokens, integer_key, integer_of_key, printable, successor},
 };
@@ -71,7 +71,7 @@ pub fn check_key(kind: KeyKind, key: &[u8]) -> Result<(), Error> {
 
 fn out_of_domain(key: &[u8], max: u64, rule: &str) -> Error {
     let got = shown(KeyKind::Integer { max }, key);
-    Error::new(Reason::KeyOutOfDomain, format!("{rule} [0, {max}), sent as 8 bytes big-endian; this one is {got}"))
+    Error::new(ErrorKind::KeyOutOfDomain, format!("{rule} [0, {max}), sent as 8 bytes big-endian; this one is {got}"))
         .with("max", max)
         .with("key", got)
 }
@@ -113,7 +113,7 @@ fn check_order(kind: KeyKind, range: &v1::KeyRange) -> Result<(), Error> {
         (Some(lower), Some(upper)) if lower.key > upper.key => {
             let (low, high) = (shown(kind, &lower.key), shown(kind, &upper.key));
             Err(Error::new(
-                Reason::RangeInverted,
+                ErrorKind::RangeInverted,
                 format!("the lower bound {low} lies above the upper bound {high}; for descending order, swap them and set the order"),
             )
             .in_field("range")
@@ -181,7 +181,7 @@ pub fn tokens_of_pb(tokens: Option<&v1::Tokens>) -> Tokens {
 /// The part of a range that an answer covers.
 pub(crate) fn coverage_of_pb(covered: Option<&v1::Covered>) -> Result<Coverage, Error> {
     let Some(covered) = covered else {
-        return Err(Error::new(Reason::Internal, "the answer of a partition does not say what it covers"));
+        return Err(Error::new(ErrorKind::Internal, "the answer of a partition does not say what it covers"));
     };
     Ok(Coverage {
         span: covered.range.as_ref().map_or_else(Span::all, span_of_range),
@@ -235,7 +235,7 @@ pub fn check_count(field: &'static str, items: usize, limit: usize) -> Result<()
         return Ok(());
     }
     let message = format!("the batch has {items} items, the limit is {limit}; send several");
-    Err(Error::new(Reason::BatchTooLarge, message).with("limit", limit).in_field(field))
+    Err(Error::new(ErrorKind::BatchTooLarge, message).with("limit", limit).in_field(field))
 }
 
 /// The error for a read whose rows do not fit into its answer.
@@ -245,7 +245,7 @@ pub fn answer_too_large(bytes: u64, limit: u64) -> Error {
         "the rows asked for have {bytes} bytes, and {limit} is the limit of one answer: ask for fewer keys at once, or set \
          `partial` and ask again for the keys that are left out"
     );
-    Error::new(Reason::BatchTooLarge, message).with("limit", limit).with("bytes", bytes).in_field("keys")
+    Error::new(ErrorKind::BatchTooLarge, message).with("limit", limit).with("bytes", bytes).in_field("keys")
 }
 
 /// Most bytes of an answer, for a request with this `answer_bytes_max`.
@@ -263,25 +263,27 @@ pub const fn answer_bytes_max(asked: u64) -> u64 {
 pub fn too_large(op: &Op, message_bytes_max: usize) -> Error {
     match op.facts().rows {
         Rows::Items(items) if items.iter().any(has_large_row) => value_too_large(),
-        Rows::Items(_) | Rows::Transaction(_) => beyond(Reason::BatchTooLarge, "the batch", "items", message_bytes_max),
-        Rows::Many(_) | Rows::Keyspaces(_) => {
-            beyond(Reason::BatchTooLarge, "the list of keys", "keys", message_bytes_max)
+        Rows::Items(_) | Rows::Transaction(_) => {
+            beyond(ErrorKind::BatchTooLarge, "the batch", "items", message_bytes_max)
         }
-        Rows::Range(..) => beyond(Reason::KeyTooLarge, "a bound of the range", "range", KEY_BYTES_SET_MAX),
+        Rows::Many(_) | Rows::Keyspaces(_) => {
+            beyond(ErrorKind::BatchTooLarge, "the list of keys", "keys", message_bytes_max)
+        }
+        Rows::Range(..) => beyond(ErrorKind::KeyTooLarge, "a bound of the range", "range", KEY_BYTES_SET_MAX),
         Rows::One(key) if matches!(op, Op::Put(_) | Op::CompareAndSet(_)) && key.len() <= KEY_BYTES_SET_MAX => {
             value_too_large()
         }
-        Rows::None | Rows::One(_) => beyond(Reason::KeyTooLarge, "the key", "key", KEY_BYTES_SET_MAX),
+        Rows::None | Rows::One(_) => beyond(ErrorKind::KeyTooLarge, "the key", "key", KEY_BYTES_SET_MAX),
     }
 }
 
 fn value_too_large() -> Error {
-    beyond(Reason::ValueTooLarge, "the value", "value", VALUE_BYTES_SET_MAX)
+    beyond(ErrorKind::ValueTooLarge, "the value", "value", VALUE_BYTES_SET_MAX)
 }
 
-fn beyond(reason: Reason, what: &str, field: &'static str, limit: usize) -> Error {
+fn beyond(kind: ErrorKind, what: &str, field: &'static str, limit: usize) -> Error {
     let message = format!("{what} has more than {limit} bytes, which no node accepts");
-    Error::new(reason, message).with("limit", limit).in_field(field)
+    Error::new(kind, message).with("limit", limit).in_field(field)
 }
 
 /// Whether no node accepts this item, because its key or its value is too large.
@@ -319,7 +321,7 @@ pub fn check_transaction(transaction: &v1::TransactRequest, items_max: usize, by
     if rows > TRANSACTION_RANGE_ROWS_MAX {
         let limit = TRANSACTION_RANGE_ROWS_MAX;
         let message = format!("the ranges of the transaction had {rows} rows, the limit is {limit}: read less in it");
-        return Err(Error::new(Reason::BatchTooLarge, message).with("limit", limit).in_field("ranges"));
+        return Err(Error::new(ErrorKind::BatchTooLarge, message).with("limit", limit).in_field("ranges"));
     }
     let compared = |condition: Option<&v1::Condition>| match condition.and_then(|condition| condition.must.as_ref()) {
         Some(v1::condition::Must::Value(value)) => value.len(),
@@ -357,7 +359,7 @@ pub fn check_batch_bytes(bytes: usize, bytes_max: usize) -> Result<(), Error> {
         return Ok(());
     }
     let message = format!("the batch has {bytes} bytes, the limit is {bytes_max}; send several");
-    Err(Error::new(Reason::BatchTooLarge, message).with("limit", bytes_max).in_field("items"))
+    Err(Error::new(ErrorKind::BatchTooLarge, message).with("limit", bytes_max).in_field("items"))
 }
 
 /// Checks all fields of a scan except for its range and its page token.
@@ -543,7 +545,7 @@ mod tests {
     fn inverted_bounds_are_an_error_and_equal_ones_are_empty() {
         let inverted = v1::KeyRange { lower: bound(b"b", true), upper: bound(b"a", true) };
         let error = span_of_query(KeyKind::Bytes, Some(&inverted), &Bytes::new()).unwrap_err();
-        assert_eq!(error.reason, Reason::RangeInverted);
+        assert_eq!(error.kind(), ErrorKind::RangeInverted);
         let integers = numbers(Some((20, true)), Some((3, false)));
         let error = span_of_query(KeyKind::Integer { max: 99 }, Some(&integers), &Bytes::new()).unwrap_err();
         assert!(error.message.contains("bound 20 lies above the upper bound 3;"), "{error}");
@@ -563,12 +565,12 @@ mod tests {
         for wrong in
             [numbers(None, Some((10, true))), numbers(Some((11, true)), None), numbers(None, Some((11, false)))]
         {
-            assert_eq!(span(wrong).unwrap_err().reason, Reason::KeyOutOfDomain);
+            assert_eq!(span(wrong).unwrap_err().kind(), ErrorKind::KeyOutOfDomain);
         }
         let short = v1::KeyRange { lower: bound(b"abc", true), upper: None };
-        assert_eq!(span(short).unwrap_err().reason, Reason::KeyOutOfDomain);
+        assert_eq!(span(short).unwrap_err().kind(), ErrorKind::KeyOutOfDomain);
         assert!(check_key(kind, &integer_key(9)).is_ok());
-        assert_eq!(check_key(kind, &integer_key(10)).unwrap_err().reason, Reason::KeyOutOfDomain);
+        assert_eq!(check_key(kind, &integer_key(10)).unwrap_err().kind(), ErrorKind::KeyOutOfDomain);
         let top = KeyKind::Integer { max: u64::MAX };
         let all = numbers(Some((u64::MAX, false)), Some((u64::MAX, false)));
         assert!(span_of_query(top, Some(&all), &Bytes::new()).unwrap().is_empty());

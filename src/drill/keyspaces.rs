@@ -8,7 +8,7 @@
 
 use super::{access::Access, api};
 use futures_util::future::join_all;
-use meridian_base::error::{Error, Reason};
+use meridian_base::error::{Error, ErrorKind};
 use meridian_client::{NODES_BEHIND_HEADER, channel::Channel};
 use meridian_proto::{
     error_of,
@@ -127,7 +127,7 @@ impl Keyspaces {
         let created = self.call(address, COMMAND_MAX, create, send).await?;
         let Some(ids) = created.metadata().get(NODES_BEHIND_HEADER) else { return Ok(BTreeSet::new()) };
         let ids: Vec<&str> = ids.to_str().unwrap_or_default().split(',').collect();
-        let status = api::status(&self.access, address).await.map_err(|why| Error::new(Reason::Unreachable, why))?;
+        let status = api::status(&self.access, address).await.map_err(|why| Error::new(ErrorKind::Unreachable, why))?;
         let named = status.nodes.into_iter().filter(|node| ids.contains(&node.id.to_string().as_str()));
         Ok(named.map(|node| node.address).collect())
     }
@@ -182,7 +182,7 @@ impl Keyspaces {
             self.call(address, REQUEST_MAX, put, async |channel, put| KvClient::new(channel).put(put).await),
         );
         let errors = [strong.as_ref().err(), weak.as_ref().err(), put.as_ref().err()];
-        let is_unknown = errors.into_iter().flatten().any(|error| error.reason == Reason::KeyspaceUnknown);
+        let is_unknown = errors.into_iter().flatten().any(|error| error.kind() == ErrorKind::KeyspaceUnknown);
         Answers {
             is_unknown,
             has_old_row: strong.unwrap_or(false),
@@ -229,7 +229,7 @@ impl Keyspaces {
             let channel = self.access.connector().connect(address).await?;
             send(channel, request).await.map_err(|status| error_of(&status))
         };
-        let late = |_| Err(Error::new(Reason::DeadlineExceeded, format!("{address} gave no answer")));
+        let late = |_| Err(Error::new(ErrorKind::DeadlineExceeded, format!("{address} gave no answer")));
         timeout(patience, answer).await.unwrap_or_else(late)
     }
 }

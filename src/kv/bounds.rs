@@ -1,7 +1,7 @@
 //! Which keys a partition owns, and which part of a request lies in it.
 
 use bytes::Bytes;
-use meridian_base::error::{Error, Reason};
+use meridian_base::error::{Error, ErrorKind};
 use meridian_base::key::{Layout, Span, Tokens, printable, token};
 
 /// The epoch of a partition that has never been split or merged.
@@ -26,7 +26,7 @@ impl From<NotOwned> for Error {
         let sealed = if refusal.is_sealed { " and serves none of them while it is merged" } else { "" };
         let message =
             format!("{requested} is not served by this partition, which has positions {start} to {end}{sealed}");
-        Self::new(Reason::WrongPartition, message)
+        Self::new(ErrorKind::WrongPartition, message)
     }
 }
 

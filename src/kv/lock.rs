@@ -100,6 +100,6 @@ impl From<Lock> for Error {
     fn from(lock: Lock) -> Self {
         let message =
             format!("{} is locked by transaction {}, which has not ended in time", printable(&lock.key), lock.holder);
-        Self::of_kind(ErrorKind::RowLocked, message).with("transaction", lock.holder)
+        Self::new(ErrorKind::RowLocked, message).with("transaction", lock.holder)
     }
 }

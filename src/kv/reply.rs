@@ -6,7 +6,7 @@ use super::codec::{DecodeError, Reader, copy, put_bytes, put_span, put_tokens, p
 use super::lock::Lock;
 use super::table::{Expiry, Row};
 use bytes::Bytes;
-use meridian_base::error::{Error, Outcome, Reason};
+use meridian_base::error::{Error, ErrorKind, Outcome};
 use meridian_base::key::{Span, Tokens, VERSION_COUNTER_BITS, Version, printable};
 
 /// The reply to one write of a command.
@@ -227,13 +227,13 @@ impl Refusal {
             Self::NotOwned(refusal) => (*refusal).into(),
             Self::Locked(lock) => (*lock).into(),
             Self::SessionExpired { horizon } => Error::new(
-                Reason::SessionExpired,
+                ErrorKind::SessionExpired,
                 "the partition no longer remembers this session's answers; open a new session, and repeat the write \
                  only if no earlier attempt can have been applied",
             )
             .with("horizon", horizon),
             Self::SessionAhead { opened } => Error::new(
-                Reason::SessionAhead,
+                ErrorKind::SessionAhead,
                 format!(
                     "the session was opened at {} ms, too far ahead of the partition's time: use `opened` as \
                      OpenSession gave it, open the session through another node, and check the nodes' clocks",
@@ -242,20 +242,20 @@ impl Refusal {
             )
             .in_field("session.opened"),
             Self::SequenceReused { sequence } => Error::new(
-                Reason::SequenceReused,
+                ErrorKind::SequenceReused,
                 format!("sequence {sequence} of this session was used for another request"),
             ),
             Self::NotFound { key } => {
-                Error::new(Reason::NotFound, format!("there is no row {} to delete", printable(&key)))
+                Error::new(ErrorKind::NotFound, format!("there is no row {} to delete", printable(&key)))
             }
             Self::NotANumber { key } => {
-                Error::new(Reason::NotANumber, format!("the value of {} is not a decimal number", printable(&key)))
+                Error::new(ErrorKind::NotANumber, format!("the value of {} is not a decimal number", printable(&key)))
             }
             Self::NumberOverflow { key } => {
-                Error::new(Reason::NumberOverflow, format!("the sum for {} does not fit 64 bits", printable(&key)))
+                Error::new(ErrorKind::NumberOverflow, format!("the sum for {} does not fit 64 bits", printable(&key)))
             }
             Self::KeyRepeated { key } => Error::new(
-                Reason::InvalidField,
+                ErrorKind::InvalidField,
                 format!("{} is written twice; the keys of a batch must be distinct", printable(&key)),
             )
             .in_field("items"),

@@ -240,7 +240,7 @@ impl Service for DriverService {
 mod tests {
     use super::*;
     use crate::testing::{FailingSnapshots, start_in};
-    use meridian_base::error::{Hint, Reason};
+    use meridian_base::error::{ErrorKind, Hint};
     use meridian_env::Scope;
     use meridian_log::{memory::MemoryLog, snapshots::MemorySnapshots};
     use meridian_placement::{Map, Reply as DriverReply};
@@ -290,8 +290,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn the_outcome_is_unknown_only_if_a_member_may_have_taken_the_command() {
         let refused = execute(not_leader(3), not_leader(0)).await.unwrap_err();
-        assert_eq!((refused.reason, refused.outcome), (Reason::LeaderUnknown, Some(Outcome::NotApplied)));
+        assert_eq!((refused.kind(), refused.outcome), (ErrorKind::LeaderUnknown, Some(Outcome::NotApplied)));
         let silent = execute(not_leader(3), None).await.unwrap_err();
-        assert_eq!((silent.reason, silent.outcome), (Reason::LeaderUnknown, Some(Outcome::Unknown)));
+        assert_eq!((silent.kind(), silent.outcome), (ErrorKind::LeaderUnknown, Some(Outcome::Unknown)));
     }
 }

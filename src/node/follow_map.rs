@@ -29,7 +29,7 @@ use crate::{
 };
 use bytes::Bytes;
 use meridian_base::{
-    error::{Error, Reason},
+    error::{Error, ErrorKind},
     invariant,
     key::{DRIVER, NodeId, PartitionId, Replica},
     plant::{Bug, planted},
@@ -278,7 +278,7 @@ async fn try_replica(node: &Arc<Node>, map: &Map, partition: &placement::Partiti
         node.damage.stopped.note_failure(
             key,
             map.version(),
-            error.reason,
+            error.kind(),
             &format!("{} cannot be opened: {}", partition.id, error.message),
         );
     }
@@ -313,7 +313,7 @@ async fn run_replica(
         return Ok(());
     }
     let Some(keyspace) = map.keyspaces().get(&partition.keyspace) else {
-        return Err(Error::new(Reason::Internal, format!("the map contains no keyspace {}", partition.keyspace)));
+        return Err(Error::new(ErrorKind::Internal, format!("the map contains no keyspace {}", partition.keyspace)));
     };
     // The replica begins with the span that the partition had when it was created. If its log is replayed from the
     // beginning, that repeats all later splits and merges.
@@ -364,7 +364,7 @@ async fn needs_parent(node: &Node, id: PartitionId, replica: Replica) -> Result<
     }
     if lacks_snapshot && replicas.new_children.is_empty() {
         return Err(Error::new(
-            Reason::Corrupt,
+            ErrorKind::Corrupt,
             "neither its snapshot nor the partition from which it was split is on this node",
         ));
     }
@@ -375,8 +375,8 @@ async fn needs_parent(node: &Node, id: PartitionId, replica: Replica) -> Result<
 /// returns an error, so that this happens after a pause.
 async fn reopen_later<M: Machine>(replicas: &Replicas, group: &Group<M>, put_back: impl FnOnce()) -> Result<(), Error> {
     let stopped = replicas.shut_down(group).await.inspect_err(|_| put_back());
-    stopped.map_err(|error| Error::new(Reason::Corrupt, raft::OpenError::Log(error).to_string()))?;
-    Err(Error::new(Reason::Internal, "it has stopped"))
+    stopped.map_err(|error| Error::new(ErrorKind::Corrupt, raft::OpenError::Log(error).to_string()))?;
+    Err(Error::new(ErrorKind::Internal, "it has stopped"))
 }
 
 /// If the map asks this replica to initialize a new partition, gives the group its first members.
@@ -386,7 +386,7 @@ async fn initialize_if_asked(node: &Node, partition: &placement::Partition, repl
     }
     let Some(here) = node.partition(partition.id) else { return Ok(()) };
     here.group().initialize(&partition.members).await.map_err(|error| {
-        Error::new(Reason::Internal, format!("partition {} could not be initialized: {error}", partition.id))
+        Error::new(ErrorKind::Internal, format!("partition {} could not be initialized: {error}", partition.id))
     })
 }
 

@@ -146,7 +146,7 @@ pub use verify::{
 
 use futures_util::future::BoxFuture;
 use meridian_base::{
-    error::{Error, Reason},
+    error::{Error, ErrorKind},
     feature::Level,
     key::NodeId,
 };
@@ -220,7 +220,7 @@ impl Node {
             let first = placement::state::DRIVER_FIRST;
             let group = follow_map::open_driver(self, first).await?;
             group.initialize(&[first]).await.map_err(|error| {
-                Error::new(Reason::Internal, format!("the placement driver could not be initialized: {error}"))
+                Error::new(ErrorKind::Internal, format!("the placement driver could not be initialized: {error}"))
             })?;
             let command = Command::Bootstrap {
                 cluster_id,
@@ -243,7 +243,7 @@ impl Node {
         self.learn_address(&process);
         let id = match self.driver().execute(&Command::RegisterNode(process), deadline).await? {
             Reply::Registered { node, .. } => node,
-            other => return Err(Error::new(Reason::Internal, format!("the placement driver answered {other:?}"))),
+            other => return Err(Error::new(ErrorKind::Internal, format!("the placement driver answered {other:?}"))),
         };
         loop {
             let map = self.routing.map();
@@ -253,7 +253,7 @@ impl Node {
             // The driver's leader has not sent the new map to this node yet.
             timeout_at(deadline, self.routing.newer_than(map.version())).await.map_err(|_elapsed| {
                 Error::new(
-                    Reason::LeaderUnknown,
+                    ErrorKind::LeaderUnknown,
                     format!("node {id} is registered; the map that names it is not here yet"),
                 )
             })?;

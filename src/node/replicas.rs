@@ -9,7 +9,7 @@ use super::{
 };
 use crate::damage::stopped::FILES_UNUSABLE;
 use meridian_base::{
-    error::{Error, Reason},
+    error::{Error, ErrorKind},
     key::{DRIVER, PartitionId, Replica, ReplicaId},
 };
 use meridian_log::Recovered;
@@ -160,8 +160,8 @@ impl Replicas {
             self.set_recovered(id, replica.id, newer.unwrap_or(found));
         }
         opened.map_err(|error| {
-            let reason = if matches!(error, OpenError::Unusable(_)) { FILES_UNUSABLE } else { Reason::Corrupt };
-            Error::new(reason, error.to_string())
+            let kind = if matches!(error, OpenError::Unusable(_)) { FILES_UNUSABLE } else { ErrorKind::Corrupt };
+            Error::new(kind, error.to_string())
         })
     }
 

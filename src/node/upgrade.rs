@@ -2,7 +2,7 @@
 
 use super::{Node, peers::levels::KnownLevels};
 use meridian_base::{
-    error::{Error, Reason},
+    error::{Error, ErrorKind},
     feature::Level,
     key::NodeId,
 };
@@ -51,7 +51,7 @@ pub async fn raise_feature_level(node: &Node, deadline: Instant) -> Result<bool,
     }
     let changed = match node.driver().execute(&Command::RaiseFeatureLevel(possible), deadline).await? {
         Reply::Reported { changed } => changed,
-        other => return Err(Error::new(Reason::Internal, format!("the placement driver answered {other:?}"))),
+        other => return Err(Error::new(ErrorKind::Internal, format!("the placement driver answered {other:?}"))),
     };
     crate::map_where(node, deadline, |map| map.feature_level() >= possible).await;
     node.feature_level().raise(possible);

@@ -4,7 +4,7 @@
 //! checkers rely on this.
 
 use futures_util::future::BoxFuture;
-use meridian_base::error::{Error, Outcome, Reason};
+use meridian_base::error::{Error, ErrorKind, Outcome};
 use meridian_client::{Client, channel::Connector, pipeline::Pipeline};
 use meridian_proto::{
     batch,
@@ -117,10 +117,8 @@ impl Gateway for SingleNode {
             match self.pipeline.send(body, deadline).await?.result {
                 Some(Answer::Error(error)) => Err(error.into()),
                 Some(result) => Ok(result),
-                None => {
-                    Err(Error::new(Reason::Internal, format!("{} answered nothing", self.name))
-                        .outcome(Outcome::Unknown))
-                }
+                None => Err(Error::new(ErrorKind::Internal, format!("{} answered nothing", self.name))
+                    .outcome(Outcome::Unknown)),
             }
         })
     }

@@ -181,7 +181,7 @@ pub struct States {
 /// Why an operation failed.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Failure {
-    /// A [`meridian_base::error::Reason`], or `cas-mismatch` if the condition of a write did not hold.
+    /// A [`meridian_base::error::ErrorKind`], or `cas-mismatch` if the condition of a write did not hold.
     pub code: String,
     /// Whether the operation certainly had no effect.
     pub definite: bool,

@@ -31,7 +31,7 @@ pub const DESCRIPTORS: &[u8] = include_bytes!("generated/meridian_v1.bin");
 pub const HTTP2_FRAME_BYTES: u32 = 256 << 10;
 
 use meridian_base::{
-    error::{Error, ErrorKind, Hint, KIND_FACT, Outcome, Reason},
+    error::{Error, ErrorKind, Hint, Outcome},
     key::{NodeId, PartitionId},
 };
 use std::{borrow::Cow, collections::HashMap};
@@ -40,25 +40,48 @@ use tonic_types::{ErrorDetails, StatusExt as _};
 /// `ErrorInfo.domain` of every error.
 pub const ERROR_DOMAIN: &str = "meridian";
 
-/// The metadata of an error as it is sent: with its kind, also if that equals its reason. A kind of a later release is
-/// passed on.
+/// Key of an error's metadata with its kind.
+pub const KIND_FACT: &str = "kind";
+
+/// The field `reason` of an error of this kind.
+///
+/// Readers take a reason that they do not know for `INTERNAL`, so the set of reasons never grows. A new kind is sent with the
+/// nearest reason, which decides about retries in a reader that does not know the kind.
+#[must_use]
+pub const fn reason_of(kind: ErrorKind) -> ErrorKind {
+    match kind {
+        ErrorKind::Unauthenticated | ErrorKind::PermissionDenied => ErrorKind::IdentityMismatch,
+        ErrorKind::TransactionConflict => ErrorKind::DeadlineExceeded,
+        ErrorKind::RequirementFailed | ErrorKind::LeaseEnded => ErrorKind::NotFound,
+        ErrorKind::HistoryCompacted => ErrorKind::SessionExpired,
+        ErrorKind::RowLocked => ErrorKind::LeaderUnknown,
+        ErrorKind::DiskFull | ErrorKind::QuotaExceeded => ErrorKind::MemoryFull,
+        ErrorKind::RateLimited => ErrorKind::Overloaded,
+        kind => kind,
+    }
+}
+
+/// The metadata of an error as it is sent. A kind of a later release stays among the facts, and replaces the first entry.
 fn facts_of(error: &Error) -> impl Iterator<Item = (&str, &str)> {
-    let is_known = |text: &str| ErrorKind::ALL.iter().any(|kind| kind.as_str() == text);
     let facts = error.metadata.iter().map(|(name, text)| (&**name, text.as_str()));
-    let facts = facts.filter(move |(name, text)| *name != KIND_FACT || !is_known(text));
     [(KIND_FACT, error.kind().as_str())].into_iter().chain(facts)
 }
 
-/// Whether a received fact only repeats the reason.
-fn repeats_reason(name: &str, text: &str) -> bool {
-    name == KIND_FACT && Reason::parse(text).is_some()
+/// Whether a received fact only names the kind of its error.
+fn is_known_kind(name: &str, text: &str) -> bool {
+    name == KIND_FACT && ErrorKind::parse(text).is_some()
+}
+
+/// The kind of a received error. For a kind of a later release, it is the reason.
+fn kind_of(kind_fact: Option<&String>, reason: &str) -> Option<ErrorKind> {
+    kind_fact.and_then(|text| ErrorKind::parse(text)).or_else(|| ErrorKind::parse(reason))
 }
 
 impl From<&Error> for v1::Error {
     fn from(error: &Error) -> Self {
         Self {
-            code: error.kind().status(),
-            reason: error.reason.as_str().to_owned(),
+            code: error.kind().code() as i32,
+            reason: reason_of(error.kind()).as_str().to_owned(),
             message: error.message.clone().into_owned(),
             metadata: facts_of(error).map(|(name, text)| (name.to_owned(), text.to_owned())).collect(),
             outcome: outcome_to_pb(error.outcome) as i32,
@@ -72,12 +95,12 @@ impl From<&Error> for v1::Error {
 impl From<v1::Error> for Error {
     fn from(pb: v1::Error) -> Self {
         let outcome = outcome_of_pb(pb.outcome());
-        let reason = Reason::parse(&pb.reason).unwrap_or(Reason::Internal);
+        let kind = kind_of(pb.metadata.get(KIND_FACT), &pb.reason).unwrap_or(ErrorKind::Internal);
         let mut metadata: Vec<_> =
-            pb.metadata.into_iter().filter(|(k, v)| !repeats_reason(k, v)).map(|(k, v)| (k.into(), v)).collect();
+            pb.metadata.into_iter().filter(|(k, v)| !is_known_kind(k, v)).map(|(k, v)| (k.into(), v)).collect();
         metadata.sort();
         Self {
-            reason,
+            kind,
             message: pb.message.into(),
             metadata,
             outcome,
@@ -167,32 +190,33 @@ pub fn status_of(error: &Error) -> tonic::Status {
     if let Some(outcome) = error.outcome {
         metadata.insert(OUTCOME_KEY.to_owned(), outcome.to_string());
     }
-    let mut details = ErrorDetails::with_error_info(error.reason.as_str(), ERROR_DOMAIN, metadata);
+    let mut details = ErrorDetails::with_error_info(reason_of(error.kind()).as_str(), ERROR_DOMAIN, metadata);
     if error.retry_after_ms > 0 {
         details.set_retry_info(Some(std::time::Duration::from_millis(error.retry_after_ms.into())));
     }
     if !error.field.is_empty() {
         details.add_bad_request_violation(error.field.clone(), message.clone());
     }
-    tonic::Status::with_error_details(tonic::Code::from(error.kind().status()), message, details)
+    tonic::Status::with_error_details(tonic::Code::from(error.kind().code() as i32), message, details)
 }
 
 /// The error for a gRPC status. A status that no node has made (but the transport, or a proxy) becomes an error of the
-/// reason that fits its code best, mostly `UNREACHABLE`.
+/// kind that fits its code best, mostly `UNREACHABLE`.
 #[must_use]
 pub fn error_of(status: &tonic::Status) -> Error {
     let details = status.get_error_details();
     let ours = details.error_info().filter(|info| info.domain == ERROR_DOMAIN);
-    let Some((info, reason)) = ours.and_then(|info| Some((info, Reason::parse(&info.reason)?))) else {
-        let reason = match status.code() {
-            tonic::Code::DeadlineExceeded | tonic::Code::Cancelled => Reason::DeadlineExceeded,
-            tonic::Code::InvalidArgument => Reason::InvalidField,
-            tonic::Code::ResourceExhausted | tonic::Code::OutOfRange => Reason::Overloaded,
-            _ => Reason::Unreachable,
+    let Some((info, kind)) = ours.and_then(|info| Some((info, kind_of(info.metadata.get(KIND_FACT), &info.reason)?)))
+    else {
+        let kind = match status.code() {
+            tonic::Code::DeadlineExceeded | tonic::Code::Cancelled => ErrorKind::DeadlineExceeded,
+            tonic::Code::InvalidArgument => ErrorKind::InvalidField,
+            tonic::Code::ResourceExhausted | tonic::Code::OutOfRange => ErrorKind::Overloaded,
+            _ => ErrorKind::Unreachable,
         };
-        return Error::new(reason, format!("{:?}: {}", status.code(), status.message()));
+        return Error::new(kind, format!("{:?}: {}", status.code(), status.message()));
     };
-    let mut error = Error::new(reason, status.message().to_owned());
+    let mut error = Error::new(kind, status.message().to_owned());
     let mut metadata: Vec<_> = info.metadata.iter().collect();
     metadata.sort();
     for (key, value) in metadata {
@@ -200,7 +224,7 @@ pub fn error_of(status: &tonic::Status) -> Error {
             error.outcome = [Outcome::Applied, Outcome::NotApplied, Outcome::Unknown]
                 .into_iter()
                 .find(|outcome| outcome.to_string() == *value);
-        } else if !repeats_reason(key, value) {
+        } else if !is_known_kind(key, value) {
             error.metadata.push((key.clone().into(), value.clone()));
         }
     }
@@ -220,7 +244,7 @@ mod tests {
     fn a_status_fits_into_the_headers_that_clients_take() {
         let partitions = |count| (0..count).map(|n| format!("p{n}: 1")).collect::<Vec<_>>().join(", ");
         let long = |message: String| {
-            let error = Error::new(Reason::CrossPartition, message).in_field("items").outcome(Outcome::NotApplied);
+            let error = Error::new(ErrorKind::CrossPartition, message).in_field("items").outcome(Outcome::NotApplied);
             error.with("split", partitions(1_000)).with("other", "ä".repeat(1_000))
         };
         for message in [partitions(1_000), "ä".repeat(9_000)] {
@@ -229,7 +253,7 @@ mod tests {
             let bytes: usize = headers.iter().map(|(name, value)| name.as_str().len() + value.len() + 32).sum();
             assert!(bytes < 8 << 10, "{bytes}");
             let told = error_of(&status);
-            assert_eq!((told.reason, told.outcome), (Reason::CrossPartition, Some(Outcome::NotApplied)));
+            assert_eq!((told.kind(), told.outcome), (ErrorKind::CrossPartition, Some(Outcome::NotApplied)));
             assert!(told.message.ends_with('…'), "{told}");
         }
     }
@@ -237,8 +261,7 @@ mod tests {
     #[test]
     fn a_token_is_whole_or_left_out() {
         for (length, is_told) in [(TOKEN_BYTES_MAX, true), (TOKEN_BYTES_MAX + 1, false)] {
-            let error =
-                Error::of_kind(ErrorKind::HistoryCompacted, "x".repeat(400)).with("asked", "n1: x, ".repeat(50));
+            let error = Error::new(ErrorKind::HistoryCompacted, "x".repeat(400)).with("asked", "n1: x, ".repeat(50));
             let status = status_of(&error.with("oldest_token", "a".repeat(length)));
             let headers = status.clone().into_http::<()>().into_parts().0.headers;
             let bytes: usize = headers.iter().map(|(name, value)| name.as_str().len() + value.len() + 32).sum();
@@ -251,7 +274,7 @@ mod tests {
     #[test]
     fn errors_survive_both_wire_forms() {
         for kind in ErrorKind::ALL {
-            let error = Error::of_kind(*kind, "what was wrong")
+            let error = Error::new(*kind, "what was wrong")
                 .with("limit", 4096)
                 .in_field("key")
                 .outcome(Outcome::Unknown)
@@ -263,19 +286,19 @@ mod tests {
 
     #[test]
     fn every_error_is_sent_with_its_exact_kind() {
-        let copied = Error::new(Reason::OutcomeUnknown, "").with(KIND_FACT, "ROW_LOCKED");
-        for error in ErrorKind::ALL.iter().map(|kind| Error::of_kind(*kind, "")).chain([copied]) {
+        for error in ErrorKind::ALL.iter().map(|kind| Error::new(*kind, "")) {
             let details = status_of(&error).get_error_details();
             assert_eq!(details.error_info().unwrap().metadata[KIND_FACT], error.kind().as_str());
             assert_eq!(v1::Error::from(&error).metadata[KIND_FACT], error.kind().as_str());
         }
-        let later = Error::new(Reason::NotFound, "").with(KIND_FACT, "OF_A_LATER_RELEASE");
+        let later = Error::new(ErrorKind::NotFound, "").with(KIND_FACT, "OF_A_LATER_RELEASE");
         assert_eq!(v1::Error::from(&later).metadata[KIND_FACT], "OF_A_LATER_RELEASE");
+        assert_eq!(Error::from(v1::Error::from(&later)), later, "it has the kind of its reason, and is passed on");
     }
 
     #[test]
-    fn a_new_kind_has_its_own_status_and_a_reason_of_the_first_release() {
-        let error = Error::of_kind(ErrorKind::PermissionDenied, "no grant");
+    fn a_kind_has_its_own_status_and_the_nearest_reason() {
+        let error = Error::new(ErrorKind::PermissionDenied, "no grant");
         let status = status_of(&error);
         assert_eq!(status.code(), tonic::Code::PermissionDenied);
         assert_eq!(status.get_error_details().error_info().expect("ours").reason, "IDENTITY_MISMATCH");

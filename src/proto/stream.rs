@@ -15,7 +15,7 @@ use futures_util::{Stream, StreamExt as _, stream};
 use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, header};
 use http_body::Frame;
 use http_body_util::{BodyExt as _, StreamBody};
-use meridian_base::error::{Error, Outcome, Reason};
+use meridian_base::error::{Error, ErrorKind, Outcome};
 use std::{collections::VecDeque, convert::Infallible, future::poll_fn};
 use tonic::{
     Code, Status,
@@ -49,7 +49,7 @@ pub const HEARTBEATS_HEADER: &str = "meridian-heartbeats";
 #[must_use]
 pub fn other_cluster(expected: &str) -> Error {
     let message = format!("the node belongs to another cluster than {expected}");
-    Error::new(Reason::ClusterMismatch, message).outcome(Outcome::NotApplied)
+    Error::new(ErrorKind::ClusterMismatch, message).outcome(Outcome::NotApplied)
 }
 
 const GRPC: HeaderValue = HeaderValue::from_static("application/grpc");

@@ -7,7 +7,7 @@
 use super::{Process, admin::restores, process::open_storage, stopped::gap_names};
 use futures_util::future::join_all;
 use meridian_base::{
-    error::{Error, Outcome, Reason},
+    error::{Error, ErrorKind, Outcome},
     key::{KeyspaceId, NodeId, Span},
 };
 use meridian_env::{Clock as _, SystemClock};
@@ -146,7 +146,7 @@ impl Process {
 }
 
 fn refusal(why: String) -> Error {
-    Error::new(Reason::NodeNeeded, why).outcome(Outcome::NotApplied)
+    Error::new(ErrorKind::NodeNeeded, why).outcome(Outcome::NotApplied)
 }
 
 fn others(map: &Map, survivor: NodeId) -> impl Iterator<Item = &placement::Node> {
@@ -210,8 +210,9 @@ fn restore_commands(map: &Map, losses: &[(KeyspaceId, Span)], before_ms: u64) ->
 
 /// Makes the node that has just stopped in this directory the only one of its cluster.
 pub(super) async fn recover_directory(path: &Path, revision_jump: Option<u64>) -> Recovery {
-    let failed =
-        |error: &dyn std::fmt::Display| Error::new(Reason::Corrupt, format!("the cluster was not recovered: {error}"));
+    let failed = |error: &dyn std::fmt::Display| {
+        Error::new(ErrorKind::Corrupt, format!("the cluster was not recovered: {error}"))
+    };
     let recovery = async {
         let until = Instant::now() + RELEASED_WITHIN;
         let (data, storage) = loop {

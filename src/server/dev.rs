@@ -5,7 +5,7 @@ pub use super::process::Switch;
 
 use super::{ServerHandle, StartError, start};
 use futures_util::future::BoxFuture;
-use meridian_base::error::{Error, Reason};
+use meridian_base::error::{Error, ErrorKind};
 use meridian_base::words::counted;
 use meridian_node::{
     config::{NodeConfig, SettingError, Storage},
@@ -188,7 +188,7 @@ impl DevCluster {
             }
             self.exchange_addresses();
             if Instant::now() >= deadline {
-                return Err(Error::new(Reason::LeaderUnknown, format!("not healthy: {}", problems.join("; "))));
+                return Err(Error::new(ErrorKind::LeaderUnknown, format!("not healthy: {}", problems.join("; "))));
             }
             sleep(HEALTHY_EVERY).await;
         }

@@ -2,7 +2,7 @@
 
 use super::{access::Sender, effect::check_name_is_free, topology::keyspace_to_pb};
 use meridian_base::{
-    error::{Error, Reason},
+    error::{Error, ErrorKind},
     feature::Level,
     key::KeyspaceId,
 };
@@ -71,7 +71,7 @@ pub(super) async fn restore(
         );
         let next =
             "`meridian keyspace list --dropped` shows the others; `meridian backup restore` brings back a backup";
-        Error::new(Reason::KeyspaceUnknown, message).with("keyspace", name).with("next", next)
+        Error::new(ErrorKind::KeyspaceUnknown, message).with("keyspace", name).with("next", next)
     };
     // Another node may have dropped it a moment ago.
     meridian_node::confirm_map(node, deadline).await?;
@@ -84,8 +84,8 @@ pub(super) async fn restore(
         true => "restore the dropped store under another name, with --as _etcd.NAME",
         false => "restore the dropped one under another name, with --as NAME",
     };
-    let reply = reply.map_err(|error| match error.reason {
-        Reason::KeyspaceExists => {
+    let reply = reply.map_err(|error| match error.kind() {
+        ErrorKind::KeyspaceExists => {
             Error { message: format!("there is another keyspace {new_name:?} now").into(), ..error.with("next", next) }
         }
         _ => error,

@@ -8,7 +8,7 @@
 
 use crate::{Process, access::Sender};
 use meridian_base::{
-    error::{Error, Outcome, Reason},
+    error::{Error, ErrorKind, Outcome},
     key::{KeyspaceId, NodeId},
     plant::{Bug, planted},
 };
@@ -112,6 +112,6 @@ pub(crate) async fn check_name_is_free(
          drop: {nodes}"
     );
     let next = "try again; if `meridian cluster doctor` names a broken link, repair it or stop these nodes";
-    let error = Error::new(Reason::NodeNeeded, message).with("keyspace", name).with("nodes", nodes);
+    let error = Error::new(ErrorKind::NodeNeeded, message).with("keyspace", name).with("nodes", nodes);
     Err(error.with("next", next).outcome(Outcome::NotApplied))
 }

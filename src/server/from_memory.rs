@@ -10,7 +10,7 @@ use futures_util::{
     stream::{self, BoxStream},
 };
 use meridian_base::{
-    error::{Error, Reason},
+    error::{Error, ErrorKind},
     key::{NodeId, PartitionId},
 };
 use meridian_client::Admin;
@@ -41,10 +41,10 @@ pub(super) fn list(node: &Node) -> pb::ListReplicasReply {
 
 /// Answers `CopyReplica`. It works on a copy, because the replica itself may be in a snapshot that never ends.
 pub(super) async fn chunks(node: &Node, id: PartitionId) -> Result<Chunks, Error> {
-    let gone = || Error::new(Reason::WrongPartition, format!("{} has no replica of {id}", node.id()));
+    let gone = || Error::new(ErrorKind::WrongPartition, format!("{} has no replica of {id}", node.id()));
     let partition = node.partition(id).ok_or_else(gone)?;
     let copying = tokio::task::spawn_blocking(move || partition.group().read(|machine, _| machine.store().copy()));
-    let mut store = copying.await.map_err(|error| Error::new(Reason::Internal, error.to_string()))?;
+    let mut store = copying.await.map_err(|error| Error::new(ErrorKind::Internal, error.to_string()))?;
     store.freeze();
     let chunks = std::iter::from_fn(move || store.freeze_next(CHUNK_BYTES));
     Ok(stream::iter(chunks.map(|content| pb::ReplicaChunk { content }).map(Ok)).boxed())
@@ -66,7 +66,7 @@ impl Source {
         let map = Map::decode(&reply.map)?;
         map.feature_level().ensure_known()?;
         if map.cluster_id() != cluster_id || reply.node != id.0 {
-            return Err(Error::new(Reason::Unreachable, format!("another node answers at {address}")));
+            return Err(Error::new(ErrorKind::Unreachable, format!("another node answers at {address}")));
         }
         Ok((Self { id, client, applied: reply.applied }, map))
     }
@@ -74,7 +74,7 @@ impl Source {
     async fn copy(&self, id: PartitionId) -> Result<kv::Store, Error> {
         let request = pb::CopyReplicaRequest { partition: id.0 };
         let mut chunks = in_time(self.client.clone().copy_replica(request)).await?.into_inner();
-        let damaged = |error: kv::SnapshotError| Error::new(Reason::Corrupt, error.to_string());
+        let damaged = |error: kv::SnapshotError| Error::new(ErrorKind::Corrupt, error.to_string());
         let mut restore = kv::Restore::new();
         while let Some(chunk) = in_time(chunks.message()).await? {
             restore.feed(&chunk.content).map_err(damaged)?;
@@ -84,7 +84,7 @@ impl Source {
 }
 
 async fn in_time<T>(call: impl Future<Output = Result<T, Status>>) -> Result<T, Error> {
-    let late = |_| Error::new(Reason::DeadlineExceeded, "it did not answer in time");
+    let late = |_| Error::new(ErrorKind::DeadlineExceeded, "it did not answer in time");
     tokio::time::timeout(SILENCE_MAX, call).await.map_err(late)?.map_err(|status| error_of(&status))
 }
 
@@ -111,7 +111,7 @@ impl StoppedRows {
             }
             if sources.is_empty() {
                 return Err(Error::new(
-                    Reason::Unreachable,
+                    ErrorKind::Unreachable,
                     format!("no node lists its replicas; {}", faults.join("; ")),
                 ));
             }

@@ -6,7 +6,7 @@ use super::{
     respond,
 };
 use meridian_base::{
-    error::{Error, Reason},
+    error::{Error, ErrorKind},
     feature::Level,
     key::{NodeId, PartitionId},
 };
@@ -80,7 +80,7 @@ impl InternodeService {
                 "the caller speaks wire version {}, this node {PROTOCOL_VERSION}; run the same release on every node",
                 request.protocol_version
             );
-            return Err(Error::new(Reason::VersionMismatch, message));
+            return Err(Error::new(ErrorKind::VersionMismatch, message));
         }
         let running = self.0.running()?;
         if !request.cluster_id.is_empty() && request.cluster_id != running.cluster_id {
@@ -135,7 +135,7 @@ async fn call_back(process: &Process, node: &Node, request: &pb::JoinRequest) ->
             Some(owner) => {
                 let message =
                     format!("{} runs at {address}; give this node an address of its own in `advertise`", owner.id);
-                return Err(Error::new(Reason::IdentityMismatch, message).with("node", owner.id));
+                return Err(Error::new(ErrorKind::IdentityMismatch, message).with("node", owner.id));
             }
             None => format!("{address}: another process answers there"),
         },
@@ -145,7 +145,7 @@ async fn call_back(process: &Process, node: &Node, request: &pb::JoinRequest) ->
     if process.waiting.is_news("call back", &message) {
         tracing::warn!("a node is not admitted: {message}");
     }
-    Err(Error::new(Reason::NodeNeeded, message))
+    Err(Error::new(ErrorKind::NodeNeeded, message))
 }
 
 impl InternodeService {

@@ -4,7 +4,7 @@ use super::topology::keyspace_to_pb;
 use bytes::BytesMut;
 use futures_util::future::BoxFuture;
 use meridian_base::{
-    error::{Error, Reason},
+    error::{Error, ErrorKind},
     key::{KeyspaceId, Span, Version, version_at},
 };
 use meridian_env::{Clock as _, SystemClock};
@@ -121,7 +121,7 @@ impl StoppedRows {
             Op::Snapshot(_) => Answer::Snapshot(v1::SnapshotReply { at: self.at }),
             Op::Count(_) => Answer::Count(v1::CountReply { count: store()?.rows(), ..Default::default() }),
             Op::Scan(scan) => Answer::Scan(page(store()?, scan)?),
-            _ => return Err(Error::new(Reason::Internal, "a data directory answers only the requests of a backup")),
+            _ => return Err(Error::new(ErrorKind::Internal, "a data directory answers only the requests of a backup")),
         })
     }
 }

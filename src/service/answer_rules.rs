@@ -6,7 +6,7 @@
 //!   already, so its answer loses details instead.
 
 use super::{convert::ROUTED_BYTES_MAX, executor::is_write};
-use meridian_base::error::{Error, Outcome, Reason};
+use meridian_base::error::{Error, ErrorKind, Outcome};
 use meridian_client::query;
 use meridian_proto::{
     op::{Answer, Op},
@@ -70,7 +70,7 @@ impl AnswerRules {
                     "the page and the details of its partitions have {bytes} bytes, and {limit} is the limit of one answer: \
                      ask for a smaller range"
                 );
-                return Err(Error::new(Reason::BatchTooLarge, message).with("limit", limit).in_field("range"));
+                return Err(Error::new(ErrorKind::BatchTooLarge, message).with("limit", limit).in_field("range"));
             }
         })
     }
@@ -167,10 +167,10 @@ mod tests {
     #[test]
     fn every_error_of_a_write_has_an_outcome() {
         for (op, writes) in operations() {
-            for reason in Reason::ALL {
-                let refused = AnswerRules::of(Some(&op), false).check(Err(Error::new(*reason, "why"))).unwrap_err();
+            for kind in ErrorKind::ALL {
+                let refused = AnswerRules::of(Some(&op), false).check(Err(Error::new(*kind, "why"))).unwrap_err();
                 assert_eq!(refused.outcome, writes.then_some(Outcome::Unknown), "{op:?}");
-                let known = Error::new(*reason, "why").outcome(Outcome::NotApplied);
+                let known = Error::new(*kind, "why").outcome(Outcome::NotApplied);
                 let refused = AnswerRules::of(Some(&op), false).check(Err(known)).unwrap_err();
                 assert_eq!(refused.outcome, Some(Outcome::NotApplied), "what is known stays");
             }
@@ -183,7 +183,7 @@ mod tests {
         let fits = many(400, 10_000);
         assert_eq!(AnswerRules::of(Some(&get(false)), false).check(Ok(fits.clone())), Ok(fits));
         let refused = AnswerRules::of(Some(&get(false)), false).check(Ok(many(500, 10_000))).unwrap_err();
-        assert_eq!(refused.reason, Reason::BatchTooLarge);
+        assert_eq!(refused.kind(), ErrorKind::BatchTooLarge);
         assert!(refused.message.contains("4193280 is the limit"), "{refused}");
         let answer = AnswerRules::of(Some(&get(true)), false).check(Ok(many(500, 10_000))).unwrap();
         assert!(size(&answer) <= 4 << 20 && size(&answer) > 4_100_000, "{}", size(&answer));

@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 use meridian_base::{
-    error::{Error, Outcome, Reason},
+    error::{Error, ErrorKind, Outcome},
     key::{KeyKind, PartitionId, Span, Tokens, printable},
 };
 use meridian_client::query;
@@ -22,7 +22,7 @@ pub(super) const ROUTED_BYTES_MAX: u64 = 14 << 20;
 #[cold]
 pub(crate) fn rows_lost(id: PartitionId) -> Error {
     let message = format!("partition {id} has lost all rows, and refuses calls until they are restored");
-    Error::new(Reason::NoQuorum, message)
+    Error::new(ErrorKind::NoQuorum, message)
         .retry_after(500)
         .with("still_possible", "calls for other partitions")
         .with("next", "`meridian cluster doctor` prints the command")
@@ -68,7 +68,7 @@ impl<'a> Rules<'a> {
             return Ok(());
         }
         let message = format!("the key {} has {} bytes; the limit is {limit}", printable(key), key.len());
-        Err(Error::new(Reason::KeyTooLarge, message).with("limit", limit).in_field(field))
+        Err(Error::new(ErrorKind::KeyTooLarge, message).with("limit", limit).in_field(field))
     }
 
     fn value(&self, value: Bytes) -> Result<Bytes, Error> {
@@ -77,7 +77,7 @@ impl<'a> Rules<'a> {
             return Ok(value);
         }
         let message = format!("the value has {} bytes; the limit is {limit}: store it as several rows", value.len());
-        Err(Error::new(Reason::ValueTooLarge, message).with("limit", limit).in_field("value"))
+        Err(Error::new(ErrorKind::ValueTooLarge, message).with("limit", limit).in_field("value"))
     }
 
     /// The range of keys of a request that names its partition. The router that sent the request has checked the bounds
@@ -285,7 +285,8 @@ pub(crate) fn previous_too_large(bytes: u64, limit: u64) -> Error {
         "the rows to return as they were before have {bytes} bytes, and {limit} is the limit of one answer: send several \
          batches, or leave `return_previous` out"
     );
-    let error = Error::new(Reason::BatchTooLarge, message).with("limit", limit).with("bytes", bytes).in_field("items");
+    let error =
+        Error::new(ErrorKind::BatchTooLarge, message).with("limit", limit).with("bytes", bytes).in_field("items");
     error.outcome(Outcome::NotApplied)
 }
 
@@ -311,12 +312,12 @@ mod tests {
             let puts = [v1::PutRequest { condition, ..first }, second];
             let items = puts.map(|put| v1::BatchItem { op: Some(v1::batch_item::Op::Put(put)) }).to_vec();
             let batch = v1::BatchRequest { items, ..Default::default() };
-            rules.write(Op::Write(batch), None).map(|_| ()).map_err(|error| error.reason)
+            rules.write(Op::Write(batch), None).map(|_| ()).map_err(|error| error.kind())
         };
         assert_eq!(batch([400, 600], None), Ok(()));
-        assert_eq!(batch([400, 601], None), Err(Reason::BatchTooLarge));
+        assert_eq!(batch([400, 601], None), Err(ErrorKind::BatchTooLarge));
         let condition = v1::Condition { must: Some(v1::condition::Must::Value(vec![7; 100].into())) };
         assert_eq!(batch([400, 500], Some(condition.clone())), Ok(()));
-        assert_eq!(batch([400, 501], Some(condition)), Err(Reason::BatchTooLarge));
+        assert_eq!(batch([400, 501], Some(condition)), Err(ErrorKind::BatchTooLarge));
     }
 }

@@ -24,7 +24,7 @@ use super::{
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use meridian_base::{
-    error::{Error, ErrorKind, Outcome, Reason},
+    error::{Error, ErrorKind, Outcome},
     key::{KeyspaceId, PartitionId, VERSION_COUNTER_BITS},
 };
 use meridian_client::{
@@ -187,19 +187,19 @@ impl Executor {
         let began = check.map_or(time.start, |check| check.began);
         if began >= deadline {
             return Err(Error::new(
-                Reason::DeadlineExceeded,
+                ErrorKind::DeadlineExceeded,
                 "the deadline had passed before the node began the request",
             ));
         }
         if self.node.is_stopping() {
             let message = format!("node {} is stopping; ask another", self.node.id());
-            return Err(Error::new(Reason::Stopping, message));
+            return Err(Error::new(ErrorKind::Stopping, message));
         }
         let route = request.and_then(|request| request.route);
         if let Op::OpenSession(_) = op {
             return Outgoing { route, op }.pinged().map_or(Ok(None), |partition| Err(pong(&self.node, partition)));
         }
-        let route = route.ok_or_else(|| Error::new(Reason::Internal, "a routed request without a route"))?;
+        let route = route.ok_or_else(|| Error::new(ErrorKind::Internal, "a routed request without a route"))?;
         let id = PartitionId(route.partition);
         let partition = self.node.partition(id).ok_or_else(|| self.not_here(id))?;
         if self.node.is_left_behind(&partition) {
@@ -254,11 +254,11 @@ impl Executor {
         if !is_write {
             return self.not_here(id);
         }
-        Error::new(Reason::OutcomeUnknown, "the keyspace was dropped during the write").outcome(Outcome::Unknown)
+        Error::new(ErrorKind::OutcomeUnknown, "the keyspace was dropped during the write").outcome(Outcome::Unknown)
     }
 
     fn not_here(&self, id: PartitionId) -> Error {
-        Error::new(Reason::WrongPartition, format!("node {} has no replica of partition {id}", self.node.id()))
+        Error::new(ErrorKind::WrongPartition, format!("node {} has no replica of partition {id}", self.node.id()))
             .hint(self.node.hint(id))
     }
 }
@@ -270,14 +270,14 @@ pub(super) fn pong(node: &Node, id: PartitionId) -> Error {
     {
         return node.liveness().no_leader(id, &partition.members, None);
     }
-    Error::new(Reason::NotLeader, "the hint names the leader").hint(node.hint(id))
+    Error::new(ErrorKind::NotLeader, "the hint names the leader").hint(node.hint(id))
 }
 
 /// The error of a replica that gets no entries, because the disk of its node is full or hangs.
 pub(super) fn left_behind(node: &Node, id: PartitionId) -> Error {
     let fault = if node.liveness().disk_hung_for().is_some() { "hangs or has lost files" } else { "is full" };
     let message = format!("partition {id} goes on without {}, whose disk {fault}; ask another replica", node.id());
-    Error::new(Reason::NotLeader, message).hint(node.hint(id))
+    Error::new(ErrorKind::NotLeader, message).hint(node.hint(id))
 }
 
 /// Whether two requests can be executed together: both write to the same partition, or both are gets, short scans, counts
@@ -329,7 +329,7 @@ pub fn is_write(op: Option<&Op>) -> bool {
 /// The error for a keyspace that the map does not have.
 pub fn keyspace_unknown(name: &str) -> Error {
     let message = format!("there is no keyspace {name:?}; `meridian keyspace list` shows those that exist");
-    Error::new(Reason::KeyspaceUnknown, message).with("keyspace", name).in_field("keyspace")
+    Error::new(ErrorKind::KeyspaceUnknown, message).with("keyspace", name).in_field("keyspace")
 }
 
 /// Lets the error of [`keyspace_unknown`] stand only if the current map lacks the keyspace too. Other errors stay as they are.
@@ -337,13 +337,13 @@ pub fn keyspace_unknown(name: &str) -> Error {
 pub(crate) fn confirmed(node: &Node, error: Error, deadline: Instant) -> BoxFuture<'_, Error> {
     Box::pin(async move {
         let name =
-            error.metadata.iter().find(|(fact, _)| fact == "keyspace" && error.reason == Reason::KeyspaceUnknown);
+            error.metadata.iter().find(|(fact, _)| fact == "keyspace" && error.kind() == ErrorKind::KeyspaceUnknown);
         let Some((_, name)) = name.filter(|(_, name)| !meridian_placement::is_internal(name)) else { return error };
 
         match meridian_node::confirm_map(node, deadline).await {
             Ok(()) if node.routing().look().keyspace_by_name(name).is_none() => error,
             Ok(()) => {
-                Error::new(Reason::LeaderUnknown, format!("{} has only now learnt of keyspace {name:?}", node.id()))
+                Error::new(ErrorKind::LeaderUnknown, format!("{} has only now learnt of keyspace {name:?}", node.id()))
             }
             Err(unconfirmed) => unconfirmed,
         }
@@ -412,7 +412,7 @@ impl Call<'_> {
             match request.op.ok_or_else(op::unknown)? {
                 // It has no writes.
                 op @ Op::Transact(_) if names_other_keyspace(&op) => {
-                    Err(Error::new(Reason::WrongPartition, "the transaction has rows of other keyspaces"))
+                    Err(Error::new(ErrorKind::WrongPartition, "the transaction has rows of other keyspaces"))
                 }
                 Op::Transact(transact) => self.verify(transact.request).await.map(Box::new).map(Answer::Transact),
                 Op::BatchGet(get) => self.batch_get(get).await.map(Answer::BatchGet),
@@ -420,7 +420,7 @@ impl Call<'_> {
                 Op::Watch(watch) => Box::pin(self.changes(watch, tokens)).await.map(Answer::Scan),
                 Op::Snapshot(_) => Err(Error::field("route", "a snapshot is not for one partition")),
                 // Gets, scans, counts, verifies, writes and sessions do not come here.
-                op => Err(Error::new(Reason::Internal, format!("replicas cannot execute {}", op.facts().method))),
+                op => Err(Error::new(ErrorKind::Internal, format!("replicas cannot execute {}", op.facts().method))),
             }
         })
     }
@@ -503,7 +503,7 @@ impl Call<'_> {
         };
         let next =
             "read a later time, or restore a backup; `meridian keyspace alter --history` remembers more from now on";
-        Error::of_kind(
+        Error::new(
             ErrorKind::HistoryCompacted,
             format!("rows may have changed since that time, and partition {id} {known}"),
         )

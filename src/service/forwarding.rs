@@ -18,7 +18,7 @@ use super::{
 use bytes::Bytes;
 use futures_util::{FutureExt as _, future::BoxFuture};
 use meridian_base::{
-    error::{Error, Outcome, Reason},
+    error::{Error, ErrorKind, Outcome},
     feature::Level,
     key::{NodeId, PartitionId},
     plant::{Bug, planted},
@@ -161,7 +161,7 @@ impl Forwarder {
     fn answer_ping(&self, to: NodeId, partition: PartitionId) -> Result<op::Reply, Error> {
         let node = &self.executor.node;
         if to != node.id() && !node.liveness().may_answer(to) {
-            return Err(Error::new(Reason::Unreachable, format!("{} has no contact with {to}", node.id())));
+            return Err(Error::new(ErrorKind::Unreachable, format!("{} has no contact with {to}", node.id())));
         }
         Ok(reply_of(0, Err(executor::pong(node, partition))))
     }
@@ -373,7 +373,7 @@ fn count_frame(node: &Node, body: Bytes) -> Bytes {
 }
 
 fn unreadable(from: NodeId, why: impl Display, is_write: bool) -> Error {
-    let error = Error::new(Reason::Unreachable, format!("node {from} sent an unreadable answer: {why}"));
+    let error = Error::new(ErrorKind::Unreachable, format!("node {from} sent an unreadable answer: {why}"));
     Error { outcome: is_write.then_some(Outcome::Unknown), ..error }
 }
 
@@ -392,7 +392,7 @@ fn unanswered(to: NodeId, error: CallError, is_write: bool) -> Error {
         (true, true) => Some(Outcome::Unknown),
         (true, false) => Some(Outcome::NotApplied),
     };
-    let mut answer = Error::new(Reason::Unreachable, format!("node {to}: {error}")).with("node", to.0);
+    let mut answer = Error::new(ErrorKind::Unreachable, format!("node {to}: {error}")).with("node", to.0);
     answer.outcome = outcome;
     answer
 }

@@ -32,10 +32,10 @@ pub use read_point::SharedCheck;
 pub use reads::at_once::is_short_read;
 pub use reads::joint_check::JointCheck;
 
-use meridian_base::error::{Error, Reason};
+use meridian_base::error::{Error, ErrorKind};
 
 /// The error of requests that a stopping node refuses.
 #[must_use]
 pub fn stopping() -> Error {
-    Error::new(Reason::Stopping, "this node is stopping; ask another node")
+    Error::new(ErrorKind::Stopping, "this node is stopping; ask another node")
 }

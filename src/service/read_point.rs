@@ -5,7 +5,7 @@
 //! `lease`, that begins with [`Partition::check_may_answer`].
 
 use meridian_base::{
-    error::{Error, Reason},
+    error::{Error, ErrorKind},
     feature::Level,
     invariant,
     key::{PartitionId, Version},
@@ -168,7 +168,8 @@ async fn check_replica(node: &Node, partition: &Partition, old_bounds: OldBounds
     partition.group().until_free().await;
 
     let id = partition.id;
-    let merged = || Error::new(Reason::WrongPartition, format!("partition {id} no longer exists")).hint(node.hint(id));
+    let merged =
+        || Error::new(ErrorKind::WrongPartition, format!("partition {id} no longer exists")).hint(node.hint(id));
     partition.check_may_answer(node.routing().look().partition(id).ok_or_else(merged)?, old_bounds)
 }
 
@@ -188,7 +189,7 @@ async fn wait_for_session(
         // A replica with all committed entries knows by itself which keys it has.
         return wait_for_read_index(node, partition, LeadershipCheck::Quorum, until).await.map_err(|_| {
             let message = format!("the session has seen a newer map than that of {}; ask another replica", node.id());
-            Error::new(Reason::TooStale, message).with("wanted", token.map_version())
+            Error::new(ErrorKind::TooStale, message).with("wanted", token.map_version())
         });
     }
 
@@ -202,7 +203,7 @@ async fn wait_for_session(
             "this replica of partition {} has applied {applied}, the session has seen {index}; ask another replica",
             partition.id
         );
-        Error::new(Reason::TooStale, message).with("applied", applied).with("wanted", index)
+        Error::new(ErrorKind::TooStale, message).with("applied", applied).with("wanted", index)
     })
 }
 
@@ -270,7 +271,7 @@ async fn wait_for_time(node: &Node, partition: &Partition, at: Version, deadline
 /// The error of a log entry that a read has needed. The client has only read, whatever became of the entry.
 pub(crate) fn as_error_of_read(node: &Node, partition: &Partition, error: Error) -> Error {
     Error {
-        reason: if error.reason == Reason::OutcomeUnknown { Reason::LeaderUnknown } else { error.reason },
+        kind: if error.kind() == ErrorKind::OutcomeUnknown { ErrorKind::LeaderUnknown } else { error.kind() },
         outcome: None,
         hint: Some(node.hint(partition.id)),
         ..error
@@ -309,12 +310,13 @@ async fn wait_for_read_index(
             invariant!(group.applied().index >= at.index, "a read waits until its read index is applied");
             Ok(())
         }
-        Err(ReadIndexError::Timeout) if !quorum_lost() => {
-            Err(Error::new(Reason::DeadlineExceeded, format!("partition {} confirmed no leader in time", partition.id)))
-        }
+        Err(ReadIndexError::Timeout) if !quorum_lost() => Err(Error::new(
+            ErrorKind::DeadlineExceeded,
+            format!("partition {} confirmed no leader in time", partition.id),
+        )),
         Err(ReadIndexError::NoLeader { hint: Some(leader) }) if leader != group.replica() && !quorum_lost() => {
             let message = format!("partition {} is led by node {}", partition.id, leader.node);
-            Err(Error::new(Reason::NotLeader, message).hint(node.hint(partition.id)))
+            Err(Error::new(ErrorKind::NotLeader, message).hint(node.hint(partition.id)))
         }
         Err(_) => Err(node.liveness().no_leader(partition.id, &group.status().voters, None)),
     }
@@ -326,7 +328,7 @@ fn too_stale(id: PartitionId, bound: Duration, error: &ReadIndexError) -> Error 
          EVENTUAL",
         bound.as_millis()
     );
-    Error::new(Reason::TooStale, message).with("max_staleness_ms", bound.as_millis())
+    Error::new(ErrorKind::TooStale, message).with("max_staleness_ms", bound.as_millis())
 }
 
 pub(crate) const fn role_to_pb(role: meridian_raft::Role) -> v1::Role {

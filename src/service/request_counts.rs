@@ -3,7 +3,7 @@
 //! A request counts once, however many nodes and log entries it needs. An answer counts on the node whose replica gives it,
 //! and a failure on the node that tells the client.
 
-use meridian_base::{error::Reason, key::KeyspaceId};
+use meridian_base::{error::ErrorKind, key::KeyspaceId};
 use meridian_env::Stripes;
 use meridian_proto::op::Answer;
 use parking_lot::Mutex;
@@ -107,6 +107,6 @@ impl RequestCounts {
 }
 
 /// Whether this error only sends a client that knows the map to another replica. That happens in a healthy cluster, too.
-pub const fn is_redirection(reason: Reason) -> bool {
-    matches!(reason, Reason::NotLeader | Reason::WrongPartition | Reason::Stopping | Reason::TooStale)
+pub const fn is_redirection(kind: ErrorKind) -> bool {
+    matches!(kind, ErrorKind::NotLeader | ErrorKind::WrongPartition | ErrorKind::Stopping | ErrorKind::TooStale)
 }

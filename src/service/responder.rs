@@ -47,7 +47,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::{Stream, StreamExt as _, stream};
 use meridian_base::{
-    error::{Error, Outcome, Reason},
+    error::{Error, ErrorKind, Outcome},
     key::{NodeId, PartitionId},
 };
 use meridian_client::{
@@ -236,7 +236,8 @@ impl Responder {
                 self.0.router.caller().send(to, Outgoing { route: request.route, op }, deadline).await
             } else {
                 // The request would wait for an answer until its deadline, and nobody would know its outcome.
-                let error = Error::new(Reason::Unreachable, format!("{} has no contact with {to}", self.node().id()));
+                let error =
+                    Error::new(ErrorKind::Unreachable, format!("{} has no contact with {to}", self.node().id()));
                 Err(Error { outcome: op.is_write().then_some(Outcome::NotApplied), ..error })
             };
             answer.map_or_else(|error| reply_of(id, Err(error)), |reply| op::Reply { id, ..reply })
@@ -338,7 +339,7 @@ impl Responder {
             let page = span.run(pages.next()).await?.map(Answer::Scan);
             let page = match received.finish(began, span, page) {
                 Ok(Answer::Scan(page)) => Ok(page),
-                Ok(_) => Err(Error::new(Reason::Internal, "a page is not answered with a page")),
+                Ok(_) => Err(Error::new(ErrorKind::Internal, "a page is not answered with a page")),
                 Err(error) => Err(error),
             };
 
@@ -380,8 +381,9 @@ impl Received {
     }
 }
 
+/// The label `code` of metrics and traces.
 fn code_of(answer: &Result<Answer, Error>) -> &'static str {
-    answer.as_ref().map_or_else(|error| error.reason.as_str(), |_| "OK")
+    answer.as_ref().map_or_else(|error| meridian_proto::reason_of(error.kind()).as_str(), |_| "OK")
 }
 
 impl std::fmt::Debug for Responder {

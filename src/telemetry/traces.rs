@@ -23,7 +23,7 @@
 //! * a span has the status "error" only if the server is at fault, and not for a wrong request, such as one for a keyspace that
 //!   does not exist. Otherwise one program with a mistake would raise the error rate of the database.
 
-use meridian_base::error::{Code, Reason};
+use meridian_base::error::{Code, ErrorKind};
 use meridian_env as env;
 use opentelemetry::{
     Context, Key, KeyValue, Value,
@@ -248,7 +248,7 @@ impl Span {
 /// Whether the server is at fault for this result, by the conventions of OpenTelemetry for gRPC.
 fn is_fault(code: &str) -> bool {
     use Code::{DataLoss, DeadlineExceeded, Internal, Unavailable, Unknown};
-    let code = Reason::parse(code).map(Reason::code);
+    let code = ErrorKind::parse(code).map(ErrorKind::code);
     matches!(code, Some(Unknown | DeadlineExceeded | Internal | Unavailable | DataLoss))
 }
 
@@ -332,14 +332,14 @@ mod tests {
 
     #[test]
     fn mistakes_of_clients_are_no_faults() {
-        let is_fault = |reason: Reason| is_fault(reason.as_str());
+        let is_fault = |kind: ErrorKind| is_fault(kind.as_str());
         assert!(
-            ![Reason::KeyspaceUnknown, Reason::KeyTooLarge, Reason::Overloaded, Reason::NotLeader]
+            ![ErrorKind::KeyspaceUnknown, ErrorKind::KeyTooLarge, ErrorKind::Overloaded, ErrorKind::NotLeader]
                 .map(is_fault)
                 .contains(&true)
         );
         assert!(
-            ![Reason::NoQuorum, Reason::OutcomeUnknown, Reason::Internal, Reason::Corrupt]
+            ![ErrorKind::NoQuorum, ErrorKind::OutcomeUnknown, ErrorKind::Internal, ErrorKind::Corrupt]
                 .map(is_fault)
                 .contains(&false)
         );

@@ -14,7 +14,7 @@
 //! after the original has ended for good.
 
 use meridian_base::{
-    error::{Error, Reason},
+    error::{Error, ErrorKind},
     key::NodeId,
 };
 use parking_lot::Mutex;
@@ -100,7 +100,7 @@ impl Conflict {
                  is lost, run `meridian node replace {node}` and start with an empty data directory"
             ),
         };
-        Error::new(Reason::IdentityMismatch, message).with(CONFLICT, self.as_str()).with("node", node)
+        Error::new(ErrorKind::IdentityMismatch, message).with(CONFLICT, self.as_str()).with("node", node)
     }
 
     const fn as_str(self) -> &'static str {
@@ -298,7 +298,7 @@ mod tests {
         for conflict in [Conflict::Running, Conflict::Outdated] {
             assert_eq!(Conflict::of(&conflict.explain(NODE, NodeId(1))), Some(conflict));
         }
-        assert_eq!(Conflict::of(&Error::new(Reason::IdentityMismatch, "another one")), None);
+        assert_eq!(Conflict::of(&Error::new(ErrorKind::IdentityMismatch, "another one")), None);
     }
 
     #[tokio::test(start_paused = true)]

@@ -1,12 +1,12 @@
 //! Acceptance tests: each operation that Meridian was asked to have, as its users would check it.
 
 use crate::support::{
-    Cluster, Metrics, between, eventually, get, increment, keys_of, level, pages, put, reason, refusal, scan, text,
+    Cluster, Metrics, between, eventually, get, increment, keys_of, kind_of, level, pages, put, refusal, scan, text,
     virtual_time,
 };
 use futures_util::TryStreamExt as _;
 use meridian::{
-    client::{Consistency, Outcome, Reason},
+    client::{Consistency, ErrorKind, Outcome},
     key::integer_key,
     proto::v1,
 };
@@ -64,15 +64,15 @@ async fn half_open_integer_ranges_and_their_edges() {
     assert!(keys(241..250).await.unwrap().is_empty(), "nothing lies there: empty, not an error");
     #[expect(clippy::reversed_empty_ranges, reason = "the answer to it is what is tested")]
     let inverted = keys(250..240).await.unwrap_err();
-    assert_eq!(inverted.reason(), Reason::RangeInverted);
+    assert_eq!(inverted.kind(), ErrorKind::RangeInverted);
     let facts: Vec<_> = inverted.facts().map(|(name, _)| name).collect();
     assert!(facts.contains(&"lower") && facts.contains(&"upper"), "both ends are named: {facts:?}");
-    assert_eq!(keys(0..M + 1).await.unwrap_err().reason(), Reason::KeyOutOfDomain);
+    assert_eq!(keys(0..M + 1).await.unwrap_err().kind(), ErrorKind::KeyOutOfDomain);
     for key in [M, M + 1, u64::MAX] {
-        assert_eq!(numbers.get(key).await.unwrap_err().reason(), Reason::KeyOutOfDomain);
+        assert_eq!(numbers.get(key).await.unwrap_err().kind(), ErrorKind::KeyOutOfDomain);
         let refused = numbers.put(key, "").await.unwrap_err();
-        assert_eq!((refused.reason(), refused.outcome()), (Reason::KeyOutOfDomain, Some(Outcome::NotApplied)));
-        assert_eq!(numbers.delete(key).await.unwrap_err().reason(), Reason::KeyOutOfDomain);
+        assert_eq!((refused.kind(), refused.outcome()), (ErrorKind::KeyOutOfDomain, Some(Outcome::NotApplied)));
+        assert_eq!(numbers.delete(key).await.unwrap_err().kind(), ErrorKind::KeyOutOfDomain);
     }
     // The same for users of other languages, at every node.
     for index in 0..3 {
@@ -80,10 +80,10 @@ async fn half_open_integer_ranges_and_their_edges() {
         let range = |low: u64, high: u64| between((&integer_key(low), true), (&integer_key(high), false));
         let page = kv.scan(scan("numbers", range(240, 240))).await.unwrap().into_inner();
         assert!(page.rows.is_empty() && page.next_page_token.is_empty());
-        assert_eq!(reason(kv.scan(scan("numbers", range(250, 240))).await), Reason::RangeInverted);
-        assert_eq!(reason(kv.scan(scan("numbers", range(0, M + 1))).await), Reason::KeyOutOfDomain);
+        assert_eq!(kind_of(kv.scan(scan("numbers", range(250, 240))).await), ErrorKind::RangeInverted);
+        assert_eq!(kind_of(kv.scan(scan("numbers", range(0, M + 1))).await), ErrorKind::KeyOutOfDomain);
         let get = v1::GetRequest { keyspace: "numbers".into(), key: integer_key(M), options: None };
-        assert_eq!(reason(kv.get(get).await), Reason::KeyOutOfDomain);
+        assert_eq!(kind_of(kv.get(get).await), ErrorKind::KeyOutOfDomain);
     }
 }
 
@@ -107,7 +107,7 @@ async fn absent_rows_are_answers_and_a_deleted_row_is_absent_on_every_replica() 
         let deleted = kv.delete(delete(false)).await.unwrap().into_inner();
         assert!(deleted.applied && !deleted.existed);
         let refused = refusal(kv.delete(delete(true)).await);
-        assert_eq!((refused.reason, refused.outcome), (Reason::NotFound, Some(Outcome::NotApplied)));
+        assert_eq!((refused.kind(), refused.outcome), (ErrorKind::NotFound, Some(Outcome::NotApplied)));
     }
     let mut kv = cluster.kv(0).await;
     kv.put(put("rows", "gone", "soon")).await.unwrap();

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use http::Uri;
 use hyper_util::rt::TokioIo;
 use meridian::{
-    client::{Client, Reason},
+    client::{Client, ErrorKind},
     env::{VirtualTime, net},
     key::PartitionId,
     node::{Node, config::NodeConfig},
@@ -404,8 +404,8 @@ pub(crate) fn text(bytes: &[u8]) -> String {
 
 /// The reason of a refused unary call.
 #[track_caller]
-pub(crate) fn reason<T: std::fmt::Debug>(answer: Result<tonic::Response<T>, Status>) -> Reason {
-    refusal(answer).reason
+pub(crate) fn kind_of<T: std::fmt::Debug>(answer: Result<tonic::Response<T>, Status>) -> ErrorKind {
+    refusal(answer).kind()
 }
 
 /// The error behind a refused unary call.

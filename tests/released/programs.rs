@@ -15,10 +15,6 @@ mod live_config_3;
 mod live_config_7;
 #[path = "0.2/examples/one_worker.rs"]
 mod one_worker;
-#[path = "0.1/program.rs"]
-mod program_1;
-#[path = "0.2/program.rs"]
-mod program_2;
 #[path = "0.3/program.rs"]
 mod program_3;
 #[path = "0.4/program.rs"]

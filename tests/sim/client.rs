@@ -2,7 +2,7 @@
 //! until it knows the outcome.
 
 use crate::world::{PATIENCE, World};
-use meridian_base::error::{Error, Outcome, Reason};
+use meridian_base::error::{Error, ErrorKind, Outcome};
 use meridian_env::spawn;
 use meridian_proto::{
     op::{self, Answer, Op},
@@ -19,7 +19,7 @@ const LATE: Duration = Duration::from_millis(100);
 /// Sends a request to one node. If the node is down or crashes, the error says what is known about a write.
 pub(crate) async fn ask(world: &World, n: u64, op: Op, patience: Duration) -> Result<Answer, Error> {
     let Some(life) = world.life(n) else {
-        return Err(Error::new(Reason::Unreachable, format!("node {n} is down")).outcome(Outcome::NotApplied));
+        return Err(Error::new(ErrorKind::Unreachable, format!("node {n} is down")).outcome(Outcome::NotApplied));
     };
     let request = op::Request { id: 0, deadline_ms: 0, route: None, op: Some(op) };
     let deadline = Instant::now() + patience;
@@ -28,7 +28,7 @@ pub(crate) async fn ask(world: &World, n: u64, op: Op, patience: Duration) -> Re
     let answer = match asked.await {
         Ok(answer) => answer,
         Err(ended) if ended.is_cancelled() => {
-            Err(Error::new(Reason::Unreachable, format!("node {n} crashed")).outcome(Outcome::Unknown))
+            Err(Error::new(ErrorKind::Unreachable, format!("node {n} crashed")).outcome(Outcome::Unknown))
         }
         Err(panicked) => std::panic::resume_unwind(panicked.into_panic()),
     };
@@ -145,7 +145,7 @@ impl Writer {
                 Ok(other) => panic!("wrote, got {other:?}"),
                 Err(error) => {
                     assert!(error.outcome.is_some(), "an error of a write says what is known of it: {error:?}");
-                    let cluster = error.is_retryable() || error.reason == Reason::DeadlineExceeded;
+                    let cluster = error.is_retryable() || error.kind() == ErrorKind::DeadlineExceeded;
                     assert!(cluster, "{} #{} was refused: {error:?}", self.name, self.sequence);
                     assert!(Instant::now() < give_up, "{} #{} in vain: {error:?}", self.name, self.sequence);
                 }

@@ -6,7 +6,7 @@
 use crate::world::{PATIENCE, World};
 use futures_util::future::BoxFuture;
 use meridian_base::{
-    error::{Error, Hint, Outcome, Reason},
+    error::{Error, ErrorKind, Hint, Outcome},
     key::{NodeId, PartitionId},
 };
 use meridian_client::{
@@ -40,7 +40,7 @@ async fn way(world: &World) {
 async fn execute(world: &World, n: u64, request: op::Request, deadline: Instant) -> Result<op::Reply, Error> {
     way(world).await;
     let Some(life) = world.life(n) else {
-        return Err(Error::new(Reason::Unreachable, format!("node {n} is down")).outcome(Outcome::NotApplied));
+        return Err(Error::new(ErrorKind::Unreachable, format!("node {n} is down")).outcome(Outcome::NotApplied));
     };
     let responder = life.responder;
     let asked = life.scope.enter(|| spawn(reply(responder, request)));
@@ -51,10 +51,10 @@ async fn execute(world: &World, n: u64, request: op::Request, deadline: Instant)
         }
         Ok(Err(ended)) if ended.is_panic() => std::panic::resume_unwind(ended.into_panic()),
         Ok(Err(_aborted)) => {
-            Err(Error::new(Reason::Unreachable, format!("node {n} crashed")).outcome(Outcome::Unknown))
+            Err(Error::new(ErrorKind::Unreachable, format!("node {n} crashed")).outcome(Outcome::Unknown))
         }
         Err(_elapsed) => {
-            Err(Error::new(Reason::DeadlineExceeded, format!("node {n} did not answer")).outcome(Outcome::Unknown))
+            Err(Error::new(ErrorKind::DeadlineExceeded, format!("node {n} did not answer")).outcome(Outcome::Unknown))
         }
     }
 }
@@ -91,7 +91,7 @@ fn result_of(reply: op::Reply) -> Result<Answer, Error> {
     match reply.result {
         Some(Answer::Error(error)) => Err(error.into()),
         Some(result) => Ok(result),
-        None => Err(Error::new(Reason::Internal, "an empty answer").outcome(Outcome::Unknown)),
+        None => Err(Error::new(ErrorKind::Internal, "an empty answer").outcome(Outcome::Unknown)),
     }
 }
 
@@ -129,10 +129,10 @@ impl Gateway for NodeGateway {
 
     fn lease(&self, request: v1::LeaseRequest, deadline: Instant) -> LeaseAnswer<'_> {
         Some(Box::pin(async move {
-            let unknown = |what: &str| Error::new(Reason::Unreachable, what.to_owned()).outcome(Outcome::Unknown);
+            let unknown = |what: &str| Error::new(ErrorKind::Unreachable, what.to_owned()).outcome(Outcome::Unknown);
             way(&self.world).await;
             let Some(life) = self.world.life(self.n) else {
-                return Err(Error::new(Reason::Unreachable, "the node is down").outcome(Outcome::NotApplied));
+                return Err(Error::new(ErrorKind::Unreachable, "the node is down").outcome(Outcome::NotApplied));
             };
             let responder = life.responder;
             let asked = life.scope.enter(|| spawn(async move { responder.lease("sim", request, deadline).await }));
@@ -232,7 +232,7 @@ impl Caller for Links {
 
     /// Takes the newest map of all nodes, where the real client makes a survey.
     fn confirm_map(&self, _: Instant) -> BoxFuture<'_, Result<(), Error>> {
-        let newest = self.world.map().ok_or_else(|| Error::new(Reason::Unreachable, "no node runs"));
+        let newest = self.world.map().ok_or_else(|| Error::new(ErrorKind::Unreachable, "no node runs"));
         Box::pin(async move {
             self.routing.set_map(newest?);
             Ok(())

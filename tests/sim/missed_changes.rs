@@ -9,7 +9,7 @@ use crate::{
 };
 use bytes::Bytes;
 use meridian_base::{
-    error::{Error, Reason},
+    error::{Error, ErrorKind},
     key::{NodeId, PartitionId},
 };
 use meridian_client::{Client, token::SessionToken};
@@ -148,7 +148,7 @@ fn a_session_sees_its_write_at_a_node_that_has_missed_a_split_and_a_merge() {
 
         let session = v1::ReadOptions { session_token, ..level(Consistency::Session) };
         let refusal = cluster.ask(cluster.absent, Some(cluster.parent), get("x", session.clone())).await.unwrap_err();
-        assert_eq!(refusal.reason, Reason::TooStale);
+        assert_eq!(refusal.kind(), ErrorKind::TooStale);
         assert_eq!(cluster.get_at_absent(session).await.unwrap(), "new");
     });
 }
@@ -224,7 +224,7 @@ fn replicas_that_have_missed_a_split_refuse_every_read_and_others_answer() {
             for (partition, key) in [(cluster.parent, "a"), (child, "x")] {
                 for read in [get, count, scan] {
                     let answer = cluster.ask(cluster.absent, Some(partition), read(key, options.clone())).await;
-                    assert_eq!(answer.unwrap_err().reason, Reason::TooStale);
+                    assert_eq!(answer.unwrap_err().kind(), ErrorKind::TooStale);
                 }
             }
             cluster.check_all_rows_at_absent(&options).await;
@@ -232,7 +232,7 @@ fn replicas_that_have_missed_a_split_refuse_every_read_and_others_answer() {
 
         for (partition, key) in [(cluster.parent, "a"), (child, "x")] {
             let answer = cluster.ask(cluster.absent, Some(partition), watch(key)).await;
-            assert_eq!(answer.unwrap_err().reason, Reason::TooStale);
+            assert_eq!(answer.unwrap_err().kind(), ErrorKind::TooStale);
         }
     });
 }
@@ -351,16 +351,16 @@ fn only_a_node_in_contact_denies_a_keyspace() {
                 key: "x".into(),
                 options: Some(level(Consistency::Eventual)),
             });
-            let reason =
-                async |partition| cluster.ask(cluster.absent, partition, unknown.clone()).await.unwrap_err().reason;
-            assert_eq!(reason(None).await, Reason::KeyspaceUnknown);
+            let kind =
+                async |partition| cluster.ask(cluster.absent, partition, unknown.clone()).await.unwrap_err().kind();
+            assert_eq!(kind(None).await, ErrorKind::KeyspaceUnknown);
 
             cluster.world.isolate(cluster.absent, way);
             for partition in [None, Some(cluster.parent)] {
-                let reason = reason(partition).await;
+                let kind = kind(partition).await;
                 assert!(
-                    matches!(reason, Reason::NoQuorum | Reason::LeaderUnknown),
-                    "{way:?}, {partition:?}: {reason:?}"
+                    matches!(kind, ErrorKind::NoQuorum | ErrorKind::LeaderUnknown),
+                    "{way:?}, {partition:?}: {kind:?}"
                 );
             }
         });
@@ -379,6 +379,6 @@ fn a_node_with_congested_links_denies_a_keyspace() {
         let _late = cluster.ask(leader, None, Op::Put(large)).await;
 
         let unknown = Op::Get(v1::GetRequest { keyspace: "new".into(), key: "x".into(), options: None });
-        assert_eq!(cluster.ask(leader, None, unknown).await.unwrap_err().reason, Reason::KeyspaceUnknown);
+        assert_eq!(cluster.ask(leader, None, unknown).await.unwrap_err().kind(), ErrorKind::KeyspaceUnknown);
     });
 }

@@ -8,7 +8,7 @@ use crate::{
 };
 use bytes::Bytes;
 use meridian_base::{
-    error::{Error, ErrorKind, Reason},
+    error::{Error, ErrorKind},
     feature::Level,
     key::{Layout, NodeId},
 };
@@ -358,7 +358,7 @@ fn an_old_cluster_answers_and_says_that_it_is_not_one_moment() {
             assert!(!found.is_one_moment() && found.values.len() == KEYS.len(), "{found:?}");
         }
         for op in all_reads(&snapshot()) {
-            assert_eq!(read(&world, 2, op).await.expect_err("refused").reason, Reason::VersionMismatch);
+            assert_eq!(read(&world, 2, op).await.expect_err("refused").kind(), ErrorKind::VersionMismatch);
         }
     });
 }

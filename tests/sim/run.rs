@@ -454,7 +454,7 @@ async fn ask(world: &World, n: u64, op: Op) -> Result<(), String> {
     }
     match crate::client::ask(world, n, op, PROBE_DEADLINE).await {
         Ok(_) => Ok(()),
-        Err(error) if error.reason == meridian_base::error::Reason::NotFound => Ok(()),
+        Err(error) if error.kind() == meridian_base::error::ErrorKind::NotFound => Ok(()),
         Err(error) => Err(format!("through node {n}: {error}")),
     }
 }

@@ -179,7 +179,7 @@ fn the_page_of_errors_has_each_code_with_its_grpc_status() {
     let (explained, statuses) = page.split_once("| gRPC status |").unwrap();
     for kind in meridian_base::error::ErrorKind::ALL {
         let code = format!("`{}`", kind.as_str());
-        let row = statuses.lines().find(|line| line.starts_with(&format!("| {} ", kind.status())));
+        let row = statuses.lines().find(|line| line.starts_with(&format!("| {} ", kind.code() as i32)));
         assert!(explained.contains(&code) && row.is_some_and(|row| row.contains(&code)), "{code}");
     }
 }

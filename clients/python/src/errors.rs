@@ -1,7 +1,7 @@
 //! Errors of the Rust library as exceptions.
 
 use meridian::{
-    client::{Error, ErrorKind, Outcome, Reason},
+    client::{Error, ErrorKind, Outcome, },
     error,
 };
 use pyo3::{
@@ -26,7 +26,6 @@ fn make(py: Python<'_>, error: &Error) -> PyResult<PyErr> {
     let facts = PyDict::new(py);
     facts.set_item("message", error.message())?;
     facts.set_item("kind", error.kind().as_str())?;
-    facts.set_item("reason", error.reason().as_str())?;
     facts.set_item("outcome", error.outcome().map(|outcome| outcome.to_string()))?;
     facts.set_item("is_retryable", error.is_retryable())?;
     facts.set_item("retry_after", error.retry_after().map(|time| time.as_secs_f64()))?;
@@ -38,7 +37,7 @@ fn make(py: Python<'_>, error: &Error) -> PyResult<PyErr> {
 
 /// The error of a request whose client was closed before the answer came.
 pub(crate) fn closed() -> Error {
-    let error = error::Error::new(Reason::OutcomeUnknown, "the client was closed before the answer came");
+    let error = error::Error::new(ErrorKind::OutcomeUnknown, "the client was closed before the answer came");
     error.outcome(Outcome::Unknown).into()
 }
 
@@ -67,8 +66,8 @@ pub(crate) fn value_error(message: impl Display) -> PyErr {
     PyValueError::new_err(message.to_string())
 }
 
-/// All kinds of errors, each with the reason that programs of the first release see.
+/// All kinds of errors.
 #[pyfunction]
-pub(crate) fn error_kinds() -> Vec<(&'static str, &'static str)> {
-    ErrorKind::ALL.iter().map(|kind| (kind.as_str(), kind.reason().as_str())).collect()
+pub(crate) fn error_kinds() -> Vec<&'static str> {
+    ErrorKind::ALL.iter().map(|kind| kind.as_str()).collect()
 }

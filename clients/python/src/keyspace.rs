@@ -17,7 +17,7 @@ use crate::{
 };
 use bytes::Bytes;
 use meridian::{
-    client::{Client, Error, Expected, Keyspace, Reason},
+    client::{Client, Error, Expected, Keyspace, ErrorKind},
     error, key,
 };
 use pyo3::{exceptions::PyTypeError, prelude::*};
@@ -45,7 +45,7 @@ impl Rows {
         move |client: &Client| {
             if kind == KeyKind::Integers && client.has_integer_keys(&name) == Some(false) {
                 let message = format!("the keys of the keyspace {name:?} are bytes; open it with client.keyspace()");
-                return Err(error::Error::new(Reason::KeyOutOfDomain, message).into());
+                return Err(error::Error::new(ErrorKind::KeyOutOfDomain, message).into());
             }
             Ok(client.keyspace(name))
         }

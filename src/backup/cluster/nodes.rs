@@ -2,7 +2,7 @@
 
 use futures_util::future::BoxFuture;
 use meridian_base::{
-    error::{Error, ErrorKind, Outcome, Reason},
+    error::{Error, ErrorKind, Outcome},
     key::{Layout, NodeId, PartitionId},
 };
 use meridian_client::{Caller, Router, Routing, query, router::Outgoing};
@@ -143,7 +143,7 @@ impl Nodes {
                     Ok(_) => return true,
                     Err(error) => error,
                 };
-            if error.reason == Reason::Overloaded || !may_pass(&error) {
+            if matches!(error.kind(), ErrorKind::Overloaded | ErrorKind::RateLimited) || !may_pass(&error) {
                 return true;
             }
         }

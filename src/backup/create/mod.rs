@@ -155,7 +155,7 @@ impl Backup<'_> {
             "rows change faster than they are copied: {PASSES_MAX} passes each took longer than nodes remember changes"
         );
         let next = "raise --rate, the setting history.bytes_max, or `meridian keyspace alter --history`";
-        Err(Error::of_kind(ErrorKind::HistoryCompacted, message).with("next", next).into())
+        Err(Error::new(ErrorKind::HistoryCompacted, message).with("next", next).into())
     }
 
     /// Lets the manifest have the keyspaces and partitions that exist now. Returns whether the keyspaces are the same as
@@ -334,7 +334,7 @@ impl Backup<'_> {
             Err(error) if error.kind() == ErrorKind::HistoryCompacted => error.message,
             _ => "rows may have changed since that time, and the history does not reach back to it".into(),
         };
-        Error::of_kind(ErrorKind::HistoryCompacted, message)
+        Error::new(ErrorKind::HistoryCompacted, message)
             .with("next", "choose a later time, or restore an earlier backup")
     }
 

@@ -27,7 +27,7 @@ use super::{
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, Either, select, try_join4};
 use meridian_base::{
-    error::{Error, ErrorKind, Reason},
+    error::{Error, ErrorKind},
     key::VERSION_COUNTER_BITS,
 };
 use meridian_proto::{
@@ -312,7 +312,7 @@ impl Follower<'_> {
             self.check_cluster().await?;
         }
         match &error {
-            BackupError::Cluster(cause) if may_pass(cause) || cause.reason == Reason::KeyspaceUnknown => {}
+            BackupError::Cluster(cause) if may_pass(cause) || cause.kind() == ErrorKind::KeyspaceUnknown => {}
             BackupError::Store(_) => {}
             _ => return Err(error),
         }
@@ -424,7 +424,7 @@ impl Follower<'_> {
         let map = self.view.map().unwrap_or_default();
         if place.keyspaces.iter().any(|shape| map.keyspace_by_name(&shape.name).is_none_or(|now| now.id.0 != shape.id))
         {
-            return Err(Error::new(Reason::KeyspaceUnknown, "a keyspace was dropped").into());
+            return Err(Error::new(ErrorKind::KeyspaceUnknown, "a keyspace was dropped").into());
         }
         // The keyspace that is furthest behind is read next, so that a file can end at any time.
         while let Some(slowest) = (0..pending.len()).min_by_key(|at| pending[*at].resolved)
@@ -551,5 +551,5 @@ fn too_far_behind(behind_max: Duration, last_error: Option<BackupError>) -> Back
         None => "the cluster or the target does not answer, or is too slow".to_owned(),
     };
     let next = "run `meridian cluster doctor`; the same command continues";
-    Error::new(Reason::DeadlineExceeded, format!("{behind}: {why}")).with("next", next).into()
+    Error::new(ErrorKind::DeadlineExceeded, format!("{behind}: {why}")).with("next", next).into()
 }

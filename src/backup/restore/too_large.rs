@@ -1,7 +1,7 @@
 //! The rows of a backup that exceed the limits of the cluster. A restore writes all others, and then fails with their names.
 
 use meridian_base::{
-    error::{Error, Reason},
+    error::{Error, ErrorKind},
     key::printable,
 };
 use meridian_placement::{ETCD_COPY_SUFFIX, ETCD_KEYSPACE, is_etcd_store};
@@ -23,20 +23,21 @@ pub(super) struct TooLarge {
 impl TooLarge {
     /// Whether a smaller request may be accepted after this error.
     pub(super) const fn is_cause_of(error: &Error) -> bool {
-        matches!(error.reason, Reason::KeyTooLarge | Reason::ValueTooLarge | Reason::BatchTooLarge)
+        matches!(error.kind(), ErrorKind::KeyTooLarge | ErrorKind::ValueTooLarge | ErrorKind::BatchTooLarge)
     }
 
     /// Notes a row that was refused when it was sent alone. `saved` is its keyspace in the backup.
     pub(super) fn add(&mut self, (saved, keyspace): (&str, &str), row: &v1::Row, error: Error) {
         self.count += 1;
         self.has_etcd_copy |= is_etcd_store(saved) && !is_etcd_store(keyspace) && !keyspace.contains(ETCD_COPY_SUFFIX);
-        if error.reason == Reason::KeyTooLarge {
+        if error.kind() == ErrorKind::KeyTooLarge {
             self.key_bytes = self.key_bytes.max(row.key.len());
         } else {
             self.value_bytes = self.value_bytes.max(row.value.len());
         }
         // A single row is too large for a batch or a message only if its value exceeds the limit, too.
-        let error = if error.reason == Reason::BatchTooLarge { Error::new(Reason::ValueTooLarge, "") } else { error };
+        let error =
+            if error.kind() == ErrorKind::BatchTooLarge { Error::new(ErrorKind::ValueTooLarge, "") } else { error };
         self.first.get_or_insert_with(|| (error, format!("the key {} of {keyspace}", printable(&row.key))));
     }
 

@@ -6,7 +6,7 @@ use futures_util::{
     TryStreamExt as _,
     stream::{self, StreamExt as _},
 };
-use meridian_base::error::{Error, Reason};
+use meridian_base::error::{Error, ErrorKind};
 use meridian_placement::backups::Part;
 use meridian_proto::{
     op::{Answer, Op},
@@ -145,7 +145,7 @@ impl Writer<'_> {
             Ok(Answer::Batch(reply)) if reply.items.iter().all(has_existed) => {
                 return Ok(Restored { existed: count, ..left_out });
             }
-            Err(error) if !matches!(error.reason(), Reason::CrossPartition | Reason::BatchTooLarge) => {
+            Err(error) if !matches!(error.kind(), ErrorKind::CrossPartition | ErrorKind::BatchTooLarge) => {
                 return Err(error.into());
             }
             _ => {}

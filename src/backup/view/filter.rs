@@ -6,7 +6,7 @@
 use super::queues::Queues;
 use crate::{Nodes, manifest::generation};
 use meridian_base::{
-    error::{Error, Reason},
+    error::{Error, ErrorKind},
     key::{Layout, NodeId, PartitionId, Span, Tokens},
 };
 use meridian_client::{Caller, Question, Routing, query, router::Outgoing};
@@ -141,7 +141,7 @@ impl Filter {
             return Ok(());
         }
         let _late = timeout(REFRESH_MAX, self.nodes.link.refresh(map.version())).await;
-        Err(Error::new(Reason::TooStale, format!("partition p{} is being recovered", read.partition)))
+        Err(Error::new(ErrorKind::TooStale, format!("partition p{} is being recovered", read.partition)))
     }
 }
 

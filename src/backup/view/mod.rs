@@ -18,7 +18,7 @@ use futures_util::{
     stream,
 };
 use meridian_base::{
-    error::{Error, Reason},
+    error::{Error, ErrorKind},
     key::{KeyspaceId, PartitionId, Version},
 };
 use meridian_client::{
@@ -163,7 +163,7 @@ impl<'a> View<'a> {
     /// Begins to read the changes of a keyspace.
     pub(crate) async fn changes(&self, keyspace: &str, since: Version, until: Version) -> Result<Changes, Error> {
         let router = self.router.as_ref();
-        let router = router.ok_or_else(|| Error::new(Reason::Internal, "only a running cluster has changes"))?;
+        let router = router.ok_or_else(|| Error::new(ErrorKind::Internal, "only a running cluster has changes"))?;
         router.changes_between(keyspace.to_owned(), since, until).await.map(Changes)
     }
 

@@ -14,7 +14,7 @@ use crate::{
 use bytes::Bytes;
 use clap::{ArgGroup, Args, Subcommand, ValueEnum};
 use meridian_base::words::counted;
-use meridian_base::{error::Reason, key::KeyKind};
+use meridian_base::{error::ErrorKind, key::KeyKind};
 use meridian_node::config::units;
 use meridian_proto::v1;
 use serde_json::{Value, json};
@@ -338,8 +338,8 @@ async fn confirm_drop(
     let name = &request.name;
     let rows = match (count_rows(remote, name, None, options).await, earlier) {
         (Ok(rows), _) => rows_text(rows),
-        (Err(error), None) if error.reason == Reason::KeyspaceUnknown => return Ok(()),
-        (Err(error), Some(earlier)) if error.reason == Reason::KeyspaceUnknown => {
+        (Err(error), None) if error.kind() == ErrorKind::KeyspaceUnknown => return Ok(()),
+        (Err(error), Some(earlier)) if error.kind() == ErrorKind::KeyspaceUnknown => {
             return confirm(&format!("this deletes {earlier} for good")).await;
         }
         // A keyspace that has lost its quorum can be dropped, too.

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use clap::Args;
 use indicatif::HumanDuration;
 use meridian_base::{error::Error, key::VERSION_COUNTER_BITS};
-use meridian_client::{Client, ErrorKind, Expiry, Guard, Keyspace, Lease, Reason, holder_of};
+use meridian_client::{Client, ErrorKind, Expiry, Guard, Keyspace, Lease, holder_of};
 use meridian_env::{Clock as _, SystemClock};
 use meridian_node::config::units::duration_ms;
 use std::{convert::Infallible, ffi::OsString, os::unix::ffi::OsStrExt as _, time::Duration};
@@ -194,7 +194,8 @@ fn reason_to_wait(value: &[u8], expiry: Expiry, age: Duration) -> String {
 /// Adds what to do next. The advice that errors have otherwise is for requests.
 fn with_advice(error: Error) -> Error {
     let has_advice = error.metadata.iter().any(|(name, _)| name == "next");
-    if error.reason != Reason::DeadlineExceeded || has_advice {
+    let is_late = matches!(error.kind(), ErrorKind::DeadlineExceeded | ErrorKind::TransactionConflict);
+    if !is_late || has_advice {
         return error;
     }
     error.with("next", "try again later, or wait longer with --wait-max")
@@ -221,9 +222,9 @@ mod tests {
     #[test]
     fn the_advice_of_a_wait_that_was_too_short_names_its_option() {
         let advice = |error: Error| Failure::from(with_advice(error)).to_string();
-        let late = advice(Error::new(Reason::DeadlineExceeded, "the lock is still held"));
+        let late = advice(Error::new(ErrorKind::DeadlineExceeded, "the lock is still held"));
         assert!(late.contains("--wait-max") && !late.contains("--deadline"), "{late}");
-        let other = advice(Error::new(Reason::DeadlineExceeded, "").with("next", "delete the row"));
+        let other = advice(Error::new(ErrorKind::DeadlineExceeded, "").with("next", "delete the row"));
         assert!(other.contains("delete the row") && !other.contains("--wait-max"), "{other}");
     }
 }

@@ -15,7 +15,7 @@ use crate::{
 use bytes::Bytes;
 use clap::Args;
 use meridian_base::{
-    error::{Error, ErrorKind, Reason},
+    error::{Error, ErrorKind},
     key::hex,
 };
 use meridian_client::{Caller, router::RowWatch};
@@ -138,7 +138,7 @@ pub async fn run(args: &Watch, options: &Options, output: &mut Output) -> Result
     let token = Some(request.token.clone()).filter(|token| !token.is_empty());
     let watch = remote.watch(request).await.map_err(|error| match &args.from {
         // Keys like `cafe` can be read as a token, too.
-        Some(key) if error.reason == Reason::PageTokenInvalid => {
+        Some(key) if error.kind() == ErrorKind::PageTokenInvalid => {
             error.with("next", format!("if {key} is a key, use --start {key}"))
         }
         _ => error,
@@ -187,7 +187,7 @@ async fn end_if_blocked(mut signals: Signals, token: Arc<Mutex<Option<Bytes>>>) 
 
 /// Whether a watch can continue from its last token after this error.
 fn can_continue(error: &Error) -> bool {
-    error.kind() != ErrorKind::HistoryCompacted && error.reason != Reason::KeyspaceUnknown
+    error.kind() != ErrorKind::HistoryCompacted && error.kind() != ErrorKind::KeyspaceUnknown
 }
 
 /// Waits until nobody reads standard output any more, such as `head` after its last line. Never returns if it is a file.

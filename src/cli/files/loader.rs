@@ -20,7 +20,7 @@ use futures_util::{Stream, StreamExt as _, stream::FuturesUnordered};
 use indicatif::{HumanCount, ProgressBar};
 use meridian_base::words::counted;
 use meridian_base::{
-    error::{Code, Error, Outcome, Reason},
+    error::{Code, Error, ErrorKind, Outcome},
     key::{VERSION_COUNTER_BITS, Version},
 };
 use meridian_client::router::Window;
@@ -320,7 +320,7 @@ impl Loader {
             Ok(reply) => reply.items.into_iter().map(result_of).collect(),
             // The cluster can never accept one of the rows, and has written none. Sending the halves of the batch finds
             // the row.
-            Err(error) if error.reason.code() == Code::InvalidArgument && rows.len() > 1 => {
+            Err(error) if error.kind().code() == Code::InvalidArgument && rows.len() > 1 => {
                 let upper = rows.split_off(rows.len() / 2);
                 self.refused.extend([rows, upper]);
                 return;
@@ -360,11 +360,11 @@ impl Loader {
     /// Slows down after a refusal that may pass. Ends the load after others, or if nothing was written for too long.
     fn slow_down_or_stop(&mut self, step: u64, error: Error, row: Row) {
         let silence = self.refused_since.get_or_insert_with(Instant::now).elapsed();
-        let is_memory = error.reason == Reason::MemoryFull;
-        let patience = if is_memory { self.patience.min(MEMORY_PATIENCE) } else { self.patience };
+        let is_full = matches!(error.kind(), ErrorKind::MemoryFull | ErrorKind::DiskFull | ErrorKind::QuotaExceeded);
+        let patience = if is_full { self.patience.min(MEMORY_PATIENCE) } else { self.patience };
         if !is_temporary(&error) || silence >= patience {
             if self.stop.is_none() {
-                let row = (error.reason.code() == Code::InvalidArgument).then_some(row);
+                let row = (error.kind().code() == Code::InvalidArgument).then_some(row);
                 self.stop = Some(StopReason::Refused(Box::new(error), row));
             }
             return;
@@ -413,14 +413,17 @@ fn result_of(item: v1::BatchItemReply) -> Result<Version, Error> {
 }
 
 fn no_answer() -> Error {
-    Error::new(Reason::Internal, "an item without an answer").outcome(Outcome::Unknown)
+    Error::new(ErrorKind::Internal, "an item without an answer").outcome(Outcome::Unknown)
 }
 
 /// Whether the same request may succeed later. A load overwrites rows, whoever has written them.
 pub(crate) fn is_temporary(error: &Error) -> bool {
-    match error.reason {
-        Reason::NotInitialized => false,
-        Reason::DeadlineExceeded | Reason::SessionExpired => true,
+    match error.kind() {
+        ErrorKind::NotInitialized => false,
+        ErrorKind::DeadlineExceeded
+        | ErrorKind::TransactionConflict
+        | ErrorKind::SessionExpired
+        | ErrorKind::HistoryCompacted => true,
         _ => error.is_retryable() || error.outcome == Some(Outcome::Unknown),
     }
 }

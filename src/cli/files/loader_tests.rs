@@ -58,7 +58,7 @@ fn write(cluster: &Cluster) -> WriteBatch {
 }
 
 fn overloaded() -> Error {
-    Error::new(Reason::Overloaded, "slow down").outcome(Outcome::NotApplied)
+    Error::new(ErrorKind::Overloaded, "slow down").outcome(Outcome::NotApplied)
 }
 
 /// The key in a line. After each `repeat` lines the key of the line before comes again.
@@ -141,7 +141,7 @@ async fn a_load_gives_up_after_its_patience_and_a_second_one_continues_from_ther
     });
     let began = Instant::now();
     let (reason, line) = loader(&cluster, 1).run(&mut file(ROWS, NEVER), &mut stream::pending()).await.unwrap_err();
-    assert!(matches!(reason, StopReason::Refused(error, None) if error.reason == Reason::Overloaded));
+    assert!(matches!(reason, StopReason::Refused(error, None) if error.kind() == ErrorKind::Overloaded));
     assert!((60..70).contains(&began.elapsed().as_secs()), "{:?}", began.elapsed());
     assert_eq!(line, 7_005);
     assert!(cluster.lock().rows.len() < 7_000 + 8 * BATCH_ROWS_MAX, "it does not send later rows meanwhile");
@@ -183,11 +183,11 @@ async fn a_signal_ends_a_load_with_the_line_to_continue_from() {
 
 #[tokio::test(start_paused = true)]
 async fn a_row_that_can_never_be_written_is_named_with_its_line() {
-    let wrong = |put: &v1::PutRequest| (put.key == "001234").then(|| Error::new(Reason::ValueTooLarge, "too large"));
+    let wrong = |put: &v1::PutRequest| (put.key == "001234").then(|| Error::new(ErrorKind::ValueTooLarge, "too large"));
     let cluster = cluster(move |_, put| wrong(put));
     let (reason, line) = loader(&cluster, 1).run(&mut file(ROWS, NEVER), &mut stream::pending()).await.unwrap_err();
     let StopReason::Refused(error, Some(row)) = reason else { panic!("{reason:?}") };
-    assert_eq!((error.reason, row.line, line), (Reason::ValueTooLarge, 1_234, 1_234));
+    assert_eq!((error.kind(), row.line, line), (ErrorKind::ValueTooLarge, 1_234, 1_234));
 }
 
 #[tokio::test(start_paused = true)]
@@ -198,14 +198,14 @@ async fn a_row_that_makes_its_whole_batch_fail_is_found() {
         let is_bad =
             |item: &v1::BatchItem| matches!(&item.op, Some(v1::batch_item::Op::Put(put)) if put.key == "001234");
         if request.items.iter().any(is_bad) {
-            return Box::pin(async { Err(Error::new(Reason::KeyTooLarge, "too long")) });
+            return Box::pin(async { Err(Error::new(ErrorKind::KeyTooLarge, "too long")) });
         }
         inner(request)
     });
     let mut loader = Loader { write, ..loader(&cluster, 1) };
     let (reason, line) = loader.run(&mut file(ROWS, NEVER), &mut stream::pending()).await.unwrap_err();
     assert!(
-        matches!(reason, StopReason::Refused(error, Some(row)) if error.reason == Reason::KeyTooLarge && row.line == 1_234)
+        matches!(reason, StopReason::Refused(error, Some(row)) if error.kind() == ErrorKind::KeyTooLarge && row.line == 1_234)
     );
     assert!((1_001..=1_234).contains(&line), "{line}");
 }

@@ -18,7 +18,7 @@ use crate::{
     signals::{Signals, exit_code},
 };
 use anyhow::Context as _;
-use meridian_base::error::{Error, Reason};
+use meridian_base::error::{Error, ErrorKind};
 use meridian_client::Lease;
 use rustix::process::{Pid, Signal, WaitStatus, getpgrp, getppid, kill_process, setpgid};
 use std::{ffi::OsString, os::unix::process::CommandExt as _, pin::pin, process::Command, time::Duration};
@@ -167,7 +167,7 @@ impl Keeper {
             End::Expiring => {
                 let message =
                     format!("the lease could not be renewed, because the cluster could not be reached; {stopped}");
-                Err(Error::new(Reason::Unreachable, message).with("next", "run it again").into())
+                Err(Error::new(ErrorKind::Unreachable, message).with("next", "run it again").into())
             }
             End::Lost(Failure::ConditionNotMet(why)) => Err(Failure::ConditionNotMet(format!("{why}; {stopped}"))),
             End::Lost(failure) => Err(failure),

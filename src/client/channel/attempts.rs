@@ -1,6 +1,6 @@
 //! The time limits of attempts to connect, and their errors.
 
-use meridian_base::error::{Error, Reason};
+use meridian_base::error::{Error, ErrorKind};
 use meridian_env::race::Race;
 use std::{collections::BTreeMap, future::Future, time::Duration};
 use tokio::time::timeout;
@@ -28,8 +28,8 @@ impl ConnectLimit {
     }
 
     /// For the next attempt, after one that ended for this reason.
-    pub(crate) fn after(self, reason: Reason) -> Self {
-        if reason == Reason::DeadlineExceeded { Self((self.0 * 2).min(Self::LONGEST.0)) } else { Self::FIRST }
+    pub(crate) fn after(self, kind: ErrorKind) -> Self {
+        if kind == ErrorKind::DeadlineExceeded { Self((self.0 * 2).min(Self::LONGEST.0)) } else { Self::FIRST }
     }
 
     /// For a step on a link with this round trip: it has time to send a lost packet again.
@@ -39,7 +39,7 @@ impl ConnectLimit {
 
     /// Runs one step.
     pub(crate) async fn run<T>(self, step: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
-        let late = |_| Error::new(Reason::DeadlineExceeded, format!("no answer within {} ms", self.0.as_millis()));
+        let late = |_| Error::new(ErrorKind::DeadlineExceeded, format!("no answer within {} ms", self.0.as_millis()));
         timeout(self.0, step).await.map_err(late)?
     }
 }
@@ -56,7 +56,7 @@ where
     let answer_max = limit.step() * 2;
     let late = move |_| {
         let message = format!("accepts connections, but gave no answer within {} s", answer_max.as_secs());
-        Error::new(Reason::DeadlineExceeded, message)
+        Error::new(ErrorKind::DeadlineExceeded, message)
     };
     Race::new(addresses, move |address| {
         let attempt = timeout(answer_max, attempt(address));
@@ -76,17 +76,19 @@ impl ConnectionErrors {
     /// Whether each of these addresses refused the connection or the request. Then waiting helps only if a node is
     /// about to start there.
     pub(crate) fn are_refusals(&self, addresses: &[String]) -> bool {
-        let is_refusal = |error: &Error| matches!(error.reason, Reason::Unreachable | Reason::ClusterMismatch);
+        let is_refusal = |error: &Error| matches!(error.kind(), ErrorKind::Unreachable | ErrorKind::ClusterMismatch);
         addresses.iter().all(|address| self.0.get(address).is_some_and(is_refusal))
     }
 
     /// Whether nodes of other clusters are the only ones that answer. A silent address may still be a slow node.
     pub(crate) fn has_only_strangers(&self, addresses: &[String]) -> bool {
-        let reasons = || {
-            addresses.iter().map(|address| self.0.get(address).map_or(Reason::DeadlineExceeded, |error| error.reason))
+        let kinds = || {
+            addresses
+                .iter()
+                .map(|address| self.0.get(address).map_or(ErrorKind::DeadlineExceeded, |error| error.kind()))
         };
-        reasons().any(|reason| reason == Reason::ClusterMismatch)
-            && reasons().all(|reason| reason != Reason::DeadlineExceeded)
+        kinds().any(|kind| kind == ErrorKind::ClusterMismatch)
+            && kinds().all(|kind| kind != ErrorKind::DeadlineExceeded)
     }
 
     /// The error of a client that reached none of these addresses. Its message names each address with the cause.
@@ -104,10 +106,10 @@ impl ConnectionErrors {
         let causes = causes.join("; ");
         if self.has_only_strangers(addresses) {
             let next = "check the addresses; if the cluster was formed anew, connect again";
-            return Error::new(Reason::ClusterMismatch, format!("only another cluster answered ({causes})"))
+            return Error::new(ErrorKind::ClusterMismatch, format!("only another cluster answered ({causes})"))
                 .with("next", next);
         }
-        Error::new(Reason::Unreachable, format!("no node answered ({causes})"))
+        Error::new(ErrorKind::Unreachable, format!("no node answered ({causes})"))
     }
 }
 
@@ -150,7 +152,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn an_address_that_refuses_costs_nothing_and_each_is_tried_once() {
         let began = Instant::now();
-        let refuse = |_| async { Err::<(), _>(Error::new(Reason::Unreachable, "connection refused")) };
+        let refuse = |_| async { Err::<(), _>(Error::new(ErrorKind::Unreachable, "connection refused")) };
         let mut attempts = race(addresses(50), ConnectLimit::FIRST, refuse);
         let mut tried = Vec::new();
         while let Some((address, _)) = attempts.next().await {
@@ -168,15 +170,15 @@ mod tests {
             async move { if now > AT_ONCE_MAX { Ok(()) } else { std::future::pending().await } }
         });
         let (_, first) = attempts.next().await.unwrap();
-        assert_eq!(first.unwrap_err().reason, Reason::DeadlineExceeded, "no 33rd attempt before one has ended");
+        assert_eq!(first.unwrap_err().kind(), ErrorKind::DeadlineExceeded, "no 33rd attempt before one has ended");
     }
 
     #[test]
     fn the_error_names_each_address_with_its_cause() {
         let mut errors = ConnectionErrors::default();
         let addresses = addresses(3);
-        errors.add("n0:1", Error::new(Reason::Unreachable, "n0:1: connection refused"));
-        errors.add("n1:1", Error::new(Reason::Unreachable, "no such host"));
+        errors.add("n0:1", Error::new(ErrorKind::Unreachable, "n0:1: connection refused"));
+        errors.add("n1:1", Error::new(ErrorKind::Unreachable, "no such host"));
         assert!(!errors.are_refusals(&addresses) && errors.are_refusals(&addresses[..2]));
         assert_eq!(
             errors.unreached(&addresses).message,

@@ -6,7 +6,7 @@
 
 use super::{Channel, ConnectLimit, check};
 
-use meridian_base::error::{Error, Reason};
+use meridian_base::error::{Error, ErrorKind};
 use meridian_proto::{
     error_of,
     stream::{CLUSTER_HEADER, other_cluster},
@@ -26,13 +26,13 @@ pub(crate) async fn prove(channel: &Channel, limit: ConnectLimit) -> Result<(), 
     let Some(expected) = channel.cluster_id() else { return Ok(()) };
     match answer {
         Ok(headers) if headers.get(CLUSTER_HEADER).is_some_and(|id| id == expected) => return Ok(()),
-        Err(refusal) if refusal.reason == Reason::ClusterMismatch => return Err(refusal),
+        Err(refusal) if refusal.kind() == ErrorKind::ClusterMismatch => return Err(refusal),
         _ => {}
     }
     let asked = async { ask(channel).await.map_err(|status| error_of(&status)) };
     match limit.over(channel.round_trip).run(asked).await? {
         id if id == expected => Ok(()),
-        id if id.is_empty() => Err(Error::new(Reason::NotInitialized, "the node belongs to no cluster yet")),
+        id if id.is_empty() => Err(Error::new(ErrorKind::NotInitialized, "the node belongs to no cluster yet")),
         _ => Err(other_cluster(expected)),
     }
 }

@@ -14,7 +14,7 @@ use futures_util::future::BoxFuture;
 use http::{HeaderName, HeaderValue, header::AUTHORIZATION};
 use hyper_util::rt::TokioIo;
 use meridian_base::{
-    error::{Error, Reason},
+    error::{Error, ErrorKind},
     key::NodeId,
 };
 use meridian_env::{names::Resolver, net};
@@ -262,10 +262,10 @@ impl Connector {
             Err(error)
                 if error.message == NO_GRPC && self.is_plain() && refuses_plain(&self.resolver, address).await =>
             {
-                Error::new(Reason::Unreachable, tls::NEEDS_TLS)
+                Error::new(ErrorKind::Unreachable, tls::NEEDS_TLS)
             }
             Err(error) if error.message == NO_GRPC && self.certificates.is_some() => {
-                Error::new(Reason::Unreachable, CLOSED_AFTER_HANDSHAKE)
+                Error::new(ErrorKind::Unreachable, CLOSED_AFTER_HANDSHAKE)
             }
             Err(error) => error,
             answering => return answering,
@@ -312,7 +312,7 @@ impl Target {
         let resolver = &self.connector.resolver;
         let found = resolver.addresses(&self.address, limit.step()).await.map_err(|error| {
             let is_late = error.kind() == io::ErrorKind::TimedOut;
-            Error::new(if is_late { Reason::DeadlineExceeded } else { Reason::Unreachable }, error.to_string())
+            Error::new(if is_late { ErrorKind::DeadlineExceeded } else { ErrorKind::Unreachable }, error.to_string())
         })?;
         let opened = self.open_any(found.iter().map(ToString::to_string).collect(), &credentials, limit).await;
         opened.map_err(|error| Error { message: resolver.explain(&self.address, &error.message).into(), ..error })
@@ -337,7 +337,7 @@ impl Target {
             let message = Vec::from_iter(causes).join("; ").into();
             // A slow address deserves another attempt, and an answer says more than a closed port.
             let weight =
-                |error: &Error| (error.reason == Reason::DeadlineExceeded, error.reason != Reason::Unreachable);
+                |error: &Error| (error.kind() == ErrorKind::DeadlineExceeded, error.kind() != ErrorKind::Unreachable);
             Error { message, ..errors.into_iter().max_by_key(weight).expect("a name has an address") }
         })
     }
@@ -359,7 +359,7 @@ impl Target {
         let mut opened = pin!(async { opened.await.map_err(|error| refused(&error)) });
         let inner = match limit.run(&mut opened).await {
             // A far node has accepted the connection, and the TLS handshake goes on.
-            Err(late) if late.reason == Reason::DeadlineExceeded => {
+            Err(late) if late.kind() == ErrorKind::DeadlineExceeded => {
                 timeout(4 * round_trip(), opened).await.unwrap_or(Err(late))?
             }
             opened => opened?,
@@ -443,11 +443,11 @@ pub(crate) async fn check(channel: &Channel, limit: ConnectLimit) -> Result<Resu
             // tonic makes a status with a source when the connection fails. A status from a node has none.
             Err(status) if std::error::Error::source(&status).is_some() => {
                 tracing::debug!(%status, "a connection ended with its first request");
-                Err(Error::new(Reason::Unreachable, lost(&status)))
+                Err(Error::new(ErrorKind::Unreachable, lost(&status)))
             }
             // The other end speaks HTTP but not gRPC. tonic made this status from its "not found".
             Err(status) if status.message().starts_with("grpc-status header missing") => {
-                Err(Error::new(Reason::Unreachable, NO_GRPC))
+                Err(Error::new(ErrorKind::Unreachable, NO_GRPC))
             }
             Err(status) => Ok(Err(error_of(&status))),
             Ok(answer) => Ok(Ok(answer.into_parts().0)),
@@ -505,7 +505,7 @@ pub fn refused(error: &(dyn std::error::Error + 'static)) -> Error {
     // "Connection refused (os error 111)": the number says nothing new.
     let text = text.split(" (os error").next().unwrap_or_default();
     let (first, rest) = text.split_at(text.chars().next().map_or(0, char::len_utf8));
-    Error::new(Reason::Unreachable, first.to_lowercase() + rest)
+    Error::new(ErrorKind::Unreachable, first.to_lowercase() + rest)
 }
 
 #[cfg(test)]
@@ -534,6 +534,6 @@ mod tests {
         let open = |addresses| target.open_any(addresses, &credentials, ConnectLimit::FIRST);
         open(vec![silent_at, refuses_at.clone(), answers_at]).await.unwrap();
         let error = open(vec![refuses_at.clone(), refuses_at]).await.unwrap_err();
-        assert_eq!((error.reason, error.message.as_ref()), (Reason::Unreachable, "connection refused"));
+        assert_eq!((error.kind(), error.message.as_ref()), (ErrorKind::Unreachable, "connection refused"));
     }
 }

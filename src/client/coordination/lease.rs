@@ -9,7 +9,7 @@ use crate::{
     writes::millis,
 };
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
-use meridian_base::error::{self, Reason};
+use meridian_base::error::{self, ErrorKind};
 use meridian_env as env;
 use meridian_proto::v1;
 use std::{
@@ -187,7 +187,7 @@ impl Client {
             let renewed = self.lease_call(v1::LeaseRequest { id, ..Default::default() }, deadline).await?;
             if renewed.ttl_ms == 0 {
                 let message = "the lease expired before it could be renewed: choose a longer TTL";
-                return Err(error::Error::new(Reason::DeadlineExceeded, message).into());
+                return Err(error::Error::new(ErrorKind::DeadlineExceeded, message).into());
             }
         }
         let (sender, state) = watch::channel(State { renewed: asked, ended: false });
@@ -293,7 +293,7 @@ impl Lease {
         } else {
             "the lease could not be renewed in time, because the cluster could not be reached"
         };
-        error::Error::new(Reason::Unreachable, message)
+        error::Error::new(ErrorKind::Unreachable, message)
     }
 
     /// How long the lease is sure to last without being renewed.

@@ -10,7 +10,7 @@ use crate::{
 };
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use meridian_base::error::{self, ErrorKind, Outcome, Reason};
+use meridian_base::error::{self, ErrorKind, Outcome};
 use meridian_env as env;
 use std::{
     future::{IntoFuture, pending},
@@ -93,14 +93,14 @@ impl Obstacle {
     fn error(&self) -> error::Error {
         if !self.ends {
             let message = "the row with this key is not a lock: it has no lease, so it stays until it is deleted";
-            let error = error::Error::new(Reason::DeadlineExceeded, message);
+            let error = error::Error::new(ErrorKind::DeadlineExceeded, message);
             return error.with("next", "choose another name for the lock, or delete the row");
         }
         let message = match holder_of(&self.value) {
             [] => "the lock is still held by another program".to_owned(),
             holder => format!("the lock is still held by \"{}\"", holder.escape_ascii()),
         };
-        error::Error::new(Reason::DeadlineExceeded, message)
+        error::Error::new(ErrorKind::DeadlineExceeded, message)
     }
 }
 
@@ -296,7 +296,7 @@ impl<K: KeyType> Lock<K> {
 }
 
 fn not_in_time(why: &str) -> error::Error {
-    error::Error::new(Reason::DeadlineExceeded, format!("the lock could not be taken in time: {why}"))
+    error::Error::new(ErrorKind::DeadlineExceeded, format!("the lock could not be taken in time: {why}"))
 }
 
 fn is_over(deadline: Option<Instant>) -> bool {
@@ -322,7 +322,7 @@ fn may_pass(error: &Error) -> bool {
 fn lease_ended(last_error: Option<error::Error>) -> Error {
     let why = last_error.map(|error| format!("; {}", error.message)).unwrap_or_default();
     let message = format!("the lease has ended, or could not be renewed, before the lock was taken{why}");
-    error::Error::new(Reason::DeadlineExceeded, message).outcome(Outcome::NotApplied).into()
+    error::Error::new(ErrorKind::DeadlineExceeded, message).outcome(Outcome::NotApplied).into()
 }
 
 /// Publishes the error of an attempt. A quota can keep a lock waiting for ever, so the first such refusal is logged.
@@ -410,7 +410,7 @@ impl<K: KeyType> Guard<K> {
                 biased;
                 loss = loss.wait_for(Option::is_some) => {
                     let message = loss.ok()?.clone()?;
-                    Some(error::Error::of_kind(ErrorKind::RequirementFailed, message).into())
+                    Some(error::Error::new(ErrorKind::RequirementFailed, message).into())
                 }
                 error = lease.end() => Some(error.into()),
             }

@@ -16,7 +16,7 @@ use crate::{Client, Expected, Router, router::Caller, writes::millis};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use meridian_base::{
-    error::{Error, ErrorKind, Outcome, Reason},
+    error::{Error, ErrorKind, Outcome},
     plant::{Bug, planted},
 };
 use meridian_env as env;
@@ -135,7 +135,7 @@ impl Attempt {
         self.abandon();
         if self.row.lease.failing.load(Relaxed) >= FAILING_MAX {
             let message = format!("{FAILING_MAX} locks of this lease could not be released yet, the limit");
-            return Err(Error::new(Reason::Overloaded, message).outcome(Outcome::NotApplied));
+            return Err(Error::new(ErrorKind::Overloaded, message).outcome(Outcome::NotApplied));
         }
         let value = [&self.holder[..], format!(" {:016x}", env::random_u64()).as_bytes()].concat();
         let put = self.open.insert(self.row.put(value.into()));
@@ -289,7 +289,7 @@ impl CleanUp {
         if self.open_write.is_some() {
             match self.row.delete(self.expected.clone(), self.open_write.clone(), deadline).await {
                 // The write has used the sequence, or the partition refuses the sequence for good.
-                Err(error) if matches!(error.reason, Reason::SequenceReused | Reason::SessionExpired) => {
+                Err(error) if matches!(error.kind(), ErrorKind::SequenceReused | ErrorKind::SessionExpired) => {
                     self.open_write = None;
                 }
                 answer => return answer,

@@ -265,13 +265,13 @@ async fn a_deadline_frees_the_request_and_says_whether_it_was_sent() {
     let (_server, address, _serving) = serve("127.0.0.1:0").await;
     let pipeline = Pipeline::new(&address.to_string()).unwrap();
     let error = pipeline.call(get("silent"), within_ms(300)).await.unwrap_err();
-    assert_eq!((error.reason, error.outcome), (Reason::DeadlineExceeded, Some(Outcome::Unknown)));
+    assert_eq!((error.kind(), error.outcome), (ErrorKind::DeadlineExceeded, Some(Outcome::Unknown)));
     assert!(pipeline.shared.state.lock().pending.requests.is_empty());
     // The kernel accepts connections to this listener, and nothing ever answers on them.
     let dead = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let pipeline = Pipeline::new(&dead.local_addr().unwrap().to_string()).unwrap();
     let error = pipeline.call(get("a"), within_ms(100)).await.unwrap_err();
-    assert_eq!((error.reason, error.outcome), (Reason::DeadlineExceeded, Some(Outcome::NotApplied)));
+    assert_eq!((error.kind(), error.outcome), (ErrorKind::DeadlineExceeded, Some(Outcome::NotApplied)));
 }
 
 #[tokio::test]
@@ -280,10 +280,10 @@ async fn a_lost_connection_fails_what_was_sent_as_unknown_and_is_made_again() {
     let pipeline = Pipeline::new(&address.to_string()).unwrap();
     server.closes.store(true, Ordering::Relaxed);
     let error = pipeline.call(get("a"), within_ms(5_000)).await.unwrap_err();
-    assert_eq!((error.reason, error.outcome), (Reason::Unreachable, Some(Outcome::Unknown)));
+    assert_eq!((error.kind(), error.outcome), (ErrorKind::Unreachable, Some(Outcome::Unknown)));
     server.closes.store(false, Ordering::Relaxed);
     let error = pipeline.call(get("a"), within_ms(5_000)).await.unwrap_err();
-    assert_eq!((error.reason, error.outcome), (Reason::Unreachable, Some(Outcome::NotApplied)), "not tried at once");
+    assert_eq!((error.kind(), error.outcome), (ErrorKind::Unreachable, Some(Outcome::NotApplied)), "not tried at once");
     tokio::time::sleep(DOWN_FOR).await;
     assert_eq!(value_of(pipeline.call(get("a"), within_ms(5_000)).await.unwrap()), "a");
 }
@@ -293,7 +293,7 @@ async fn a_refused_connection_is_not_applied() {
     let unused = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
     let pipeline = Pipeline::new(&unused.to_string()).unwrap();
     let error = pipeline.call(get("a"), within_ms(5_000)).await.unwrap_err();
-    assert_eq!((error.reason, error.outcome), (Reason::Unreachable, Some(Outcome::NotApplied)));
+    assert_eq!((error.kind(), error.outcome), (ErrorKind::Unreachable, Some(Outcome::NotApplied)));
     assert!(Pipeline::new("nonsense").is_err() && Pipeline::new("host:99999").is_err());
 }
 
@@ -362,7 +362,7 @@ async fn the_library_works_over_the_wire() {
     let rows: Vec<_> = default.scan("a".."b").limit(10).rows().try_collect().await.unwrap();
     assert_eq!(rows.len(), 1);
     let error = default.scan("b".."a").await.unwrap_err();
-    assert_eq!((error.reason(), error.outcome()), (Reason::RangeInverted, None));
+    assert_eq!((error.kind(), error.outcome()), (ErrorKind::RangeInverted, None));
     let session = client.session();
     assert!(default.get("x").session(&session).await.unwrap().is_some());
 }
@@ -411,7 +411,7 @@ async fn a_node_of_an_older_release_finds_the_partition_itself() {
     assert_eq!(default.get("hello").await.unwrap().unwrap().value, "hello");
     assert_eq!(*server.passed_on.lock(), [(None, None), (None, None), (None, None)]);
     let error = default.scan("a".."b").await.unwrap_err();
-    assert_eq!(error.reason(), Reason::Unreachable, "its answer would not say what it covers");
+    assert_eq!(error.kind(), ErrorKind::Unreachable, "its answer would not say what it covers");
 }
 
 #[tokio::test]
@@ -423,22 +423,22 @@ async fn requests_that_no_node_accepts_are_refused_before_they_are_sent() {
     let (sent, large) = (server.requests.load(Ordering::Relaxed), || vec![7; 9 << 20]);
     let refused = |error: crate::Error| {
         assert!(matches!(error.outcome(), None | Some(Outcome::NotApplied)), "{error}");
-        error.reason()
+        error.kind()
     };
-    assert_eq!(refused(default.put("a", large()).await.unwrap_err()), Reason::ValueTooLarge);
+    assert_eq!(refused(default.put("a", large()).await.unwrap_err()), ErrorKind::ValueTooLarge);
     let expected = crate::Expected::Absent;
-    assert_eq!(refused(default.compare_and_set("a", expected, large()).await.unwrap_err()), Reason::ValueTooLarge);
-    assert_eq!(refused(default.get(large()).await.unwrap_err()), Reason::KeyTooLarge);
-    assert_eq!(refused(default.delete(large()).await.unwrap_err()), Reason::KeyTooLarge);
-    assert_eq!(refused(default.scan(large()..).await.unwrap_err()), Reason::KeyTooLarge);
-    assert_eq!(refused(default.count(large()..).await.unwrap_err()), Reason::KeyTooLarge);
-    assert_eq!(refused(default.delete_range(large()..).await.unwrap_err()), Reason::KeyTooLarge);
-    assert_eq!(refused(default.get_many([large()]).await.unwrap_err()), Reason::BatchTooLarge);
-    assert_eq!(refused(default.batch().put("a", large()).atomic().await.unwrap_err()), Reason::ValueTooLarge);
+    assert_eq!(refused(default.compare_and_set("a", expected, large()).await.unwrap_err()), ErrorKind::ValueTooLarge);
+    assert_eq!(refused(default.get(large()).await.unwrap_err()), ErrorKind::KeyTooLarge);
+    assert_eq!(refused(default.delete(large()).await.unwrap_err()), ErrorKind::KeyTooLarge);
+    assert_eq!(refused(default.scan(large()..).await.unwrap_err()), ErrorKind::KeyTooLarge);
+    assert_eq!(refused(default.count(large()..).await.unwrap_err()), ErrorKind::KeyTooLarge);
+    assert_eq!(refused(default.delete_range(large()..).await.unwrap_err()), ErrorKind::KeyTooLarge);
+    assert_eq!(refused(default.get_many([large()]).await.unwrap_err()), ErrorKind::BatchTooLarge);
+    assert_eq!(refused(default.batch().put("a", large()).atomic().await.unwrap_err()), ErrorKind::ValueTooLarge);
     let many = (0..10).fold(default.batch(), |batch, n| batch.put(format!("{n}"), vec![7; 1 << 20]));
-    assert_eq!(refused(many.atomic().await.unwrap_err()), Reason::BatchTooLarge);
+    assert_eq!(refused(many.atomic().await.unwrap_err()), ErrorKind::BatchTooLarge);
     let mut single = default.batch().put("b", "c").put("a", large()).await.unwrap();
-    assert_eq!(refused(single.items.remove(1).unwrap_err()), Reason::ValueTooLarge);
+    assert_eq!(refused(single.items.remove(1).unwrap_err()), ErrorKind::ValueTooLarge);
     assert_eq!(server.requests.load(Ordering::Relaxed), sent + 1, "only the small item of the last batch");
 }
 
@@ -447,10 +447,10 @@ async fn an_address_without_a_node_is_named_in_the_error() {
     let unused = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
     let client = Client::builder([unused.to_string()]).connect_deadline(Duration::from_millis(200)).connect().await;
     let error = client.unwrap_err();
-    assert_eq!(error.reason(), Reason::Unreachable);
+    assert_eq!(error.kind(), ErrorKind::Unreachable);
     assert!(error.message().contains(&unused.to_string()), "{error}");
     let none: [String; 0] = [];
-    assert_eq!(Client::connect(none).await.unwrap_err().reason(), Reason::InvalidField);
+    assert_eq!(Client::connect(none).await.unwrap_err().kind(), ErrorKind::InvalidField);
 }
 
 #[tokio::test]

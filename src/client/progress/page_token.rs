@@ -19,7 +19,7 @@
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use meridian_base::{
-    error::{Error, Reason},
+    error::{Error, ErrorKind},
     key::{KeyspaceId, Span, first_u64},
 };
 use sha2::{Digest as _, Sha256};
@@ -162,11 +162,11 @@ fn put_key(token: &mut BytesMut, key: &Bytes) {
 /// `PAGE_TOKEN_INVALID` if it is damaged, or comes from another version of Meridian or from another query.
 pub(crate) fn decode(query: &Query<'_>, token: &Bytes) -> Result<Position, Error> {
     let position = parse(query.hash(), token).map_err(|what| {
-        Error::new(Reason::PageTokenInvalid, format!("the page token {what}; begin the scan again without it"))
+        Error::new(ErrorKind::PageTokenInvalid, format!("the page token {what}; begin the scan again without it"))
             .in_field("page_token")
     })?;
     if !query.whole.contains_span(&position.rest) {
-        return Err(Error::new(Reason::PageTokenInvalid, "the page token lies outside of the range"));
+        return Err(Error::new(ErrorKind::PageTokenInvalid, "the page token lies outside of the range"));
     }
     Ok(position)
 }
@@ -250,7 +250,7 @@ mod tests {
             let mut damaged = token.to_vec();
             damaged[at.index(token.len())] ^= 1_u8 << bit;
             let error = decode(&query(&all), &damaged.into()).unwrap_err();
-            prop_assert_eq!(error.reason, Reason::PageTokenInvalid);
+            prop_assert_eq!(error.kind(), ErrorKind::PageTokenInvalid);
             prop_assert!(decode(&query(&all), &token.slice(..at.index(token.len()))).is_err());
         }
     }
@@ -269,7 +269,7 @@ mod tests {
             query(&part),
         ];
         for other in others {
-            assert_eq!(decode(&other, &token).unwrap_err().reason, Reason::PageTokenInvalid, "{other:?}");
+            assert_eq!(decode(&other, &token).unwrap_err().kind(), ErrorKind::PageTokenInvalid, "{other:?}");
         }
     }
 
@@ -278,7 +278,7 @@ mod tests {
         let part = Span::prefix(&Bytes::from_static(b"b"));
         for rest in [Span::all(), Span::new("a".into(), Some("c".into())), Span::new("b".into(), None)] {
             let token = encode(&query(&part), &Position { rest, limit: None, snapshot: None });
-            assert_eq!(decode(&query(&part), &token).unwrap_err().reason, Reason::PageTokenInvalid);
+            assert_eq!(decode(&query(&part), &token).unwrap_err().kind(), ErrorKind::PageTokenInvalid);
         }
     }
 

@@ -24,7 +24,7 @@
 
 use bytes::Bytes;
 use meridian_base::{
-    error::{Error, Reason},
+    error::{Error, ErrorKind},
     grouping::Grouping,
     key::{Layout, Span, Tokens, successor},
     plant::{Bug, planted},
@@ -400,7 +400,7 @@ impl RangeProgress {
 }
 
 fn broken(what: &str) -> Error {
-    Error::new(Reason::Internal, format!("the answer of a partition to a part of a range {what}"))
+    Error::new(ErrorKind::Internal, format!("the answer of a partition to a part of a range {what}"))
 }
 
 /// The rows of one page.

@@ -22,7 +22,7 @@
 use super::range::{Coverage, Edge, Part};
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use meridian_base::{
-    error::{Error, Reason},
+    error::{Error, ErrorKind},
     key::{KeyspaceId, Layout, Span, Tokens, Version, first_u64, position_of_token, token},
 };
 use meridian_proto::v1::{ChangesPosition, RowChange};
@@ -207,7 +207,7 @@ impl WatchProgress {
         bounds: impl Fn(&Edge) -> Option<Span>,
     ) -> Result<(usize, Option<ChangesPosition>), Error> {
         let broken =
-            || Error::new(Reason::WrongPartition, "the answer of a partition to a watcher does not cover its part");
+            || Error::new(ErrorKind::WrongPartition, "the answer of a partition to a watcher does not cover its part");
         let index = self.index(cell).ok_or_else(broken)?;
         if !self.limit_to(index, covered) {
             return Err(broken());
@@ -343,7 +343,7 @@ impl WatchProgress {
     pub(crate) fn resume(&mut self, token: &Bytes) -> Result<(), Error> {
         let cells = self.parse(token).map_err(|what| {
             let message = format!("the token {what}; read the rows again, and watch them without a token");
-            Error::new(Reason::PageTokenInvalid, message).in_field("token")
+            Error::new(ErrorKind::PageTokenInvalid, message).in_field("token")
         })?;
         (self.ids, self.cells) = (cells.len() as u64, cells);
         Ok(())
@@ -533,7 +533,7 @@ mod tests {
         assert_eq!(seen, [at(5), at(6), behind]);
         for (keyspace, keys) in [(4, span("b", Some("x"))), (3, span("b", None)), (3, span("", Some("x")))] {
             let error = WatchProgress::new(KeyspaceId(keyspace), Layout::Ordered, keys).resume(&token).unwrap_err();
-            assert_eq!(error.reason, Reason::PageTokenInvalid);
+            assert_eq!(error.kind(), ErrorKind::PageTokenInvalid);
         }
         for length in 0..token.len() {
             assert!(resumed.resume(&token.slice(..length)).is_err(), "{length} bytes");

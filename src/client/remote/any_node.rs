@@ -9,7 +9,7 @@ use crate::{
     pipeline::is_denied,
 };
 use futures_util::{FutureExt as _, future::FusedFuture as _};
-use meridian_base::error::{Error, ErrorKind, Outcome, Reason};
+use meridian_base::error::{Error, ErrorKind, Outcome};
 use meridian_proto as proto;
 use std::{pin::pin, time::Duration};
 use tokio::{
@@ -95,22 +95,22 @@ impl RemoteCaller {
                 let error = match node {
                     Ok(channel) => {
                         let late =
-                            |_| Error::new(Reason::DeadlineExceeded, format!("{address} did not answer in time"));
+                            |_| Error::new(ErrorKind::DeadlineExceeded, format!("{address} did not answer in time"));
                         let node = Reached { address: address.clone(), channel };
                         match timeout_at(deadline, self.call_in_contact(node, repeat, limits, call))
                             .await
                             .map_err(late)?
                         {
-                            Err(error) if is_lost(error.reason) => error,
+                            Err(error) if is_lost(error.kind()) => error,
                             done => return done,
                         }
                     }
                     Err(error) => {
-                        is_late |= error.reason == Reason::DeadlineExceeded;
+                        is_late |= error.kind() == ErrorKind::DeadlineExceeded;
                         error
                     }
                 };
-                if error.reason == Reason::NotInitialized || is_denied(&error) {
+                if error.kind() == ErrorKind::NotInitialized || is_denied(&error) {
                     refusal = Some(error);
                 } else {
                     errors.add(&address, error);
@@ -120,7 +120,7 @@ impl RemoteCaller {
             if refusal.is_some() || !is_late || Instant::now() >= send_by {
                 return Err(refusal.unwrap_or_else(|| errors.unreached(&addresses)));
             }
-            limit = limit.after(Reason::DeadlineExceeded);
+            limit = limit.after(ErrorKind::DeadlineExceeded);
         }
     }
 
@@ -154,7 +154,7 @@ impl RemoteCaller {
                 let ended = tokio::select! {
                     biased;
                     answer = call_at(node.clone()) => match answer {
-                        Err(error) if may_lack_contact(error.reason) => Err(error),
+                        Err(error) if may_lack_contact(error.kind()) => Err(error),
                         answer => return answer,
                     },
                     Some(other) = &mut search => Ok(other),
@@ -182,22 +182,25 @@ fn answer_of<T>(answer: Result<tonic::Response<T>, tonic::Status>, repeat: Repea
     Err(match repeat {
         _ if !is_connection_lost => proto::error_of(&status),
         Repeat::Always | Repeat::OnlyIfLost | Repeat::Reluctantly => {
-            Error::new(Reason::Unreachable, "the connection was lost during the call")
+            Error::new(ErrorKind::Unreachable, "the connection was lost during the call")
         }
         Repeat::IfNotExecuted => {
             let message = "the connection was lost during the call, and the node may have executed it";
             let next = "see `meridian partition list` or `meridian keyspace list` before you repeat the command";
-            Error::new(Reason::OutcomeUnknown, message).with("next", next).outcome(Outcome::Unknown)
+            Error::new(ErrorKind::OutcomeUnknown, message).with("next", next).outcome(Outcome::Unknown)
         }
     })
 }
 
 /// Whether another node may answer a call that ended for this reason.
-const fn is_lost(reason: Reason) -> bool {
-    matches!(reason, Reason::Unreachable | Reason::Stopping | Reason::NotInitialized | Reason::ClusterMismatch)
+const fn is_lost(kind: ErrorKind) -> bool {
+    matches!(
+        kind,
+        ErrorKind::Unreachable | ErrorKind::Stopping | ErrorKind::NotInitialized | ErrorKind::ClusterMismatch
+    )
 }
 
 /// Whether a call can end for this reason because its node reaches no other one.
-const fn may_lack_contact(reason: Reason) -> bool {
-    matches!(reason, Reason::NoQuorum | Reason::LeaderUnknown | Reason::OutcomeUnknown)
+const fn may_lack_contact(kind: ErrorKind) -> bool {
+    matches!(kind, ErrorKind::NoQuorum | ErrorKind::LeaderUnknown | ErrorKind::OutcomeUnknown)
 }

@@ -24,7 +24,7 @@ use super::{
 };
 use futures_util::future::BoxFuture;
 use meridian_base::{
-    error::{Error, ErrorKind, Reason},
+    error::{Error, ErrorKind},
     key::NodeId,
 };
 use meridian_env as env;
@@ -182,12 +182,12 @@ impl RemoteCaller {
     ///
     /// # Errors
     /// `DeadlineExceeded` if a node did not answer in time, otherwise `Unreachable`.
-    async fn find_map(&self, last: Option<&str>, limit: ConnectLimit) -> Result<MapStream, Reason> {
+    async fn find_map(&self, last: Option<&str>, limit: ConnectLimit) -> Result<MapStream, ErrorKind> {
         let mut addresses = self.addresses();
         addresses.sort_by_key(|address| Some(address.as_str()) == last);
         // Each step of connecting has its own limit. The map can be large, so the whole gets the longest one.
         let mut attempts = race(addresses, ConnectLimit::LONGEST, |address| self.open_map_stream(address, limit));
-        let mut found = Err(Reason::Unreachable);
+        let mut found = Err(ErrorKind::Unreachable);
         let (mut uninitialized, mut denied) = (false, None);
         while let Some((address, reached)) = attempts.next().await {
             match reached {
@@ -198,9 +198,9 @@ impl RemoteCaller {
                 }
                 Err(error) => {
                     tracing::debug!(address, %error, "no map from there");
-                    uninitialized |= error.reason == Reason::NotInitialized;
-                    if error.reason == Reason::DeadlineExceeded {
-                        found = Err(error.reason);
+                    uninitialized |= error.kind() == ErrorKind::NotInitialized;
+                    if error.kind() == ErrorKind::DeadlineExceeded {
+                        found = Err(error.kind());
                     }
                     if is_denied(&error) {
                         denied = Some(error.clone());
@@ -293,7 +293,7 @@ impl RemoteCaller {
         let update = loop {
             let part = match stream.updates.message().await {
                 Ok(Some(part)) => part,
-                Ok(None) => return Err(Error::new(Reason::Unreachable, "the node ended the stream of maps")),
+                Ok(None) => return Err(Error::new(ErrorKind::Unreachable, "the node ended the stream of maps")),
                 Err(status) => return Err(proto::error_of(&status)),
             };
             if let Some(update) = add_part(&mut stream.incomplete, part) {
@@ -307,7 +307,9 @@ impl RemoteCaller {
         }
         match self.routing.apply_update(update, stream.version) {
             DeltaResult::Applied | DeltaResult::Old => stream.version = version,
-            DeltaResult::Gap => return Err(Error::new(Reason::Unreachable, "the node left out a change of the map")),
+            DeltaResult::Gap => {
+                return Err(Error::new(ErrorKind::Unreachable, "the node left out a change of the map"));
+            }
             DeltaResult::OtherCluster => return Err(stream::other_cluster(self.routing.look().cluster_id())),
         }
         Ok(())
@@ -320,7 +322,7 @@ impl RemoteCaller {
     /// Turns `UNREACHABLE` into `CLUSTER_MISMATCH` while only nodes of other clusters answer.
     fn explain(&self, error: Error) -> Error {
         match &self.contact.lock().mismatch {
-            Some(mismatch) if error.reason == Reason::Unreachable => {
+            Some(mismatch) if error.kind() == ErrorKind::Unreachable => {
                 Error { outcome: error.outcome, ..mismatch.clone() }
             }
             _ => error,
@@ -449,13 +451,13 @@ mod tests {
             // On a busy machine even the first refusal can come late.
             for _ in 0..5 {
                 sleep(second * 2).await;
-                remote.contact.lock().errors.add(&seeds[0], Error::new(Reason::Unreachable, "connection refused"));
+                remote.contact.lock().errors.add(&seeds[0], Error::new(ErrorKind::Unreachable, "connection refused"));
                 remote.note_contact(false, false);
             }
         };
         let waiting = async {
             let error = remote.wait_contact(began + second * 10, second).await.unwrap_err();
-            assert_eq!((error.reason, began.elapsed()), (Reason::Unreachable, second * 3));
+            assert_eq!((error.kind(), began.elapsed()), (ErrorKind::Unreachable, second * 3));
         };
         tokio::join!(trying, waiting);
     }

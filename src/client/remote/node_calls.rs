@@ -29,7 +29,7 @@ use crate::{
 };
 use http::HeaderValue;
 use meridian_base::{
-    error::{Error, ErrorKind, Outcome, Reason},
+    error::{Error, ErrorKind, Outcome},
     key::NodeId,
 };
 use meridian_proto::{
@@ -159,7 +159,7 @@ impl NodeCalls {
                     if refusal.outcome == Some(Outcome::Unknown) {
                         // The router must learn that this attempt may have written. It sends the write again.
                         let message = "the token was replaced while the write was under way";
-                        return Err(Error::new(Reason::OutcomeUnknown, message).outcome(Outcome::Unknown));
+                        return Err(Error::new(ErrorKind::OutcomeUnknown, message).outcome(Outcome::Unknown));
                     }
                     self.call_once(routing, to, request, deadline).await
                 }))
@@ -189,7 +189,8 @@ impl NodeCalls {
                 let Some(refusal) = refusal_of_token(&reply) else { return reply };
                 Box::pin(self.renew_token(token_changes, &refusal, deadline)).await?;
                 // The router sends the write again, on a new connection.
-                let replaced = Error::new(Reason::Unreachable, "the token was replaced while the write was under way");
+                let replaced =
+                    Error::new(ErrorKind::Unreachable, "the token was replaced while the write was under way");
                 Err(Error { outcome: refusal.outcome, ..replaced })
             })
         });
@@ -236,7 +237,7 @@ impl NodeCalls {
         }
         let explained = |why: &str| Error { message: format!("{}; {why}", refusal.message).into(), ..refusal.clone() };
         let read = timeout_at(deadline, source.read_again()).await.map_err(|_late| {
-            let late = Error::new(Reason::DeadlineExceeded, "the token callback did not answer before the deadline");
+            let late = Error::new(ErrorKind::DeadlineExceeded, "the token callback did not answer before the deadline");
             Error { outcome: refusal.outcome, ..late }
         })?;
         let new = read.map_err(|error| explained(&error.message))?.header;
@@ -316,7 +317,7 @@ impl NodeCalls {
         // A relay passes on only what the other node answers itself. The router sends the route again in its next round.
         if detour.is_exact && request.route.is_none() && !matches!(request.op, Op::OpenSession(_)) {
             let message = format!("no connection to {}, which was to forward the request", direct.address());
-            return Some(Err(Error::new(Reason::Unreachable, message).outcome(Outcome::NotApplied)));
+            return Some(Err(Error::new(ErrorKind::Unreachable, message).outcome(Outcome::NotApplied)));
         }
         detour.call(self.body_of(request), deadline).await
     }
@@ -346,7 +347,7 @@ impl NodeCalls {
     fn pipeline(&self, routing: &Routing, to: NodeId, used: Use) -> Result<Arc<Pipeline>, Error> {
         let map = routing.look();
         let Some(node) = map.node(to) else {
-            return Err(Error::new(Reason::Unreachable, format!("the address of {to} is not known")));
+            return Err(Error::new(ErrorKind::Unreachable, format!("the address of {to} is not known")));
         };
         if let Some(pipeline) = self.pipelines.read().get(&(to, used)).filter(|p| p.address() == node.address) {
             return Ok(Arc::clone(pipeline));
@@ -418,7 +419,7 @@ impl Detour {
         let (mut state, now) = (self.state.lock(), Instant::now());
         match error {
             // The relay is gone, or has no contact with the node either.
-            Some(error) if error.reason == Reason::Unreachable && error.outcome != Some(Outcome::Unknown) => {
+            Some(error) if error.kind() == ErrorKind::Unreachable && error.outcome != Some(Outcome::Unknown) => {
                 *state = DetourState::Rests { until: now + REST };
                 return None;
             }

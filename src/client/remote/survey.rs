@@ -8,7 +8,7 @@
 use super::RemoteCaller;
 use crate::channel::{Channel, ConnectLimit, attempts::race};
 use meridian_base::{
-    error::{Error, Reason},
+    error::{Error, ErrorKind},
     plant::{Bug, planted},
 };
 use meridian_env as env;
@@ -105,12 +105,12 @@ impl RemoteCaller {
                 }
                 Some(MapReport { is_confirmed: false, .. }) if is_late || called.elapsed() >= UNCONFIRMED_MAX => {
                     return Err(unconfirmed(
-                        Reason::NoQuorum,
+                        ErrorKind::NoQuorum,
                         "no node has contact with a quorum of the placement driver",
                     ));
                 }
                 _ if is_late => {
-                    let error = unconfirmed(Reason::Unreachable, "no node has sent the current map in time");
+                    let error = unconfirmed(ErrorKind::Unreachable, "no node has sent the current map in time");
                     return Err(self.contact.lock().denied.clone().unwrap_or(error));
                 }
                 _ => {}
@@ -193,7 +193,7 @@ async fn report_of(channel: &Channel) -> Result<MapReport, Error> {
     })
 }
 
-fn unconfirmed(reason: Reason, why: &str) -> Error {
-    let error = Error::new(reason, format!("this client cannot tell whether the keyspace exists, because {why}"));
+fn unconfirmed(kind: ErrorKind, why: &str) -> Error {
+    let error = Error::new(kind, format!("this client cannot tell whether the keyspace exists, because {why}"));
     error.with("next", "check the name of the keyspace, and run `meridian cluster doctor`")
 }

@@ -8,7 +8,7 @@ use crate::{channel::Channel, pipeline::RECEIVED_BYTES_MAX};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use http::uri::PathAndQuery;
-use meridian_base::error::{Error, Reason};
+use meridian_base::error::{Error, ErrorKind};
 use meridian_proto::as_bytes::AsBytes;
 use parking_lot::Mutex;
 use prost::Message;
@@ -84,7 +84,7 @@ impl Unary {
     /// Those of [`RemoteCaller::call_any`]; `INTERNAL` if the reply is not of this type.
     pub(crate) async fn call<R: Message + Default>(self, remote: &RemoteCaller, deadline: Instant) -> Result<R, Error> {
         let reply = self.call_for_bytes(remote, deadline).await?;
-        R::decode(reply).map_err(|error| Error::new(Reason::Internal, error.to_string()))
+        R::decode(reply).map_err(|error| Error::new(ErrorKind::Internal, error.to_string()))
     }
 
     #[inline(never)]

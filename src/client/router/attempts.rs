@@ -15,7 +15,7 @@ use super::{
 };
 use crate::{consistency::Serve, routing::Leader};
 use meridian_base::{
-    error::{Code, Error, ErrorKind, Outcome, Reason},
+    error::{Code, Error, ErrorKind, Outcome},
     key::{NodeId, PartitionId},
     plant::{Bug, planted},
 };
@@ -170,17 +170,17 @@ impl Attempts {
             Op::Transact(_) => true,
             op => op.key().is_some(),
         };
-        let refusal = self.errors.get(&node).filter(|error| error.reason == Reason::NotLeader);
+        let refusal = self.errors.get(&node).filter(|error| error.kind() == ErrorKind::NotLeader);
         let at_leader = refusal.and_then(|error| self.errors.get(&error.hint?.leader?));
         let is_unreachable =
-            at_leader.is_some_and(|error| matches!(error.reason, Reason::Unreachable | Reason::DeadlineExceeded));
+            at_leader.is_some_and(|error| matches!(error.kind(), ErrorKind::Unreachable | ErrorKind::DeadlineExceeded));
         has_same_answer && is_unreachable && self.began.elapsed() >= FORWARD_AFTER
     }
 
     /// Takes note of the error of a node that has forwarded the request. It may have made several attempts itself.
     pub(super) fn note_forwarded(&mut self, error: &Error) {
         let is_unapplied = error.metadata.iter().any(|(name, _)| name == ATTEMPT_FACT);
-        self.may_have_written |= error.reason == Reason::SessionExpired && !is_unapplied;
+        self.may_have_written |= error.kind() == ErrorKind::SessionExpired && !is_unapplied;
     }
 
     /// The nodes that need not be asked again in this round; `None` if the round is over.
@@ -219,7 +219,7 @@ impl Attempts {
         let is_eventual = options.consistency() == v1::Consistency::Eventual && options.at == 0;
         let is_needed = is_eventual && self.last_resort.is_none() && self.errors.values().any(is_lost);
 
-        let lacks_rows = |error: &Error| matches!(error.reason, Reason::WrongPartition | Reason::TooStale);
+        let lacks_rows = |error: &Error| matches!(error.kind(), ErrorKind::WrongPartition | ErrorKind::TooStale);
         is_needed.then(|| self.errors.iter().filter(|(_, error)| lacks_rows(error)).map(|(node, _)| *node).collect())
     }
 
@@ -270,22 +270,24 @@ impl Attempts {
         self.errors.insert(node, error.clone());
         self.round.asked.insert(node);
         let mut is_late = Instant::now() >= request.deadline;
-        match error.reason {
+        match error.kind() {
             _ if is_same_everywhere(&error) => {
                 self.round.is_over = true;
-                self.round.is_hopeless = error.reason == Reason::NoQuorum;
+                self.round.is_hopeless = error.kind() == ErrorKind::NoQuorum;
                 is_late |= Instant::now() + LOCKED_LEFT_MIN >= request.deadline;
             }
-            Reason::NoQuorum | Reason::TooStale => {}
+            ErrorKind::NoQuorum | ErrorKind::TooStale => {}
             // Another replica may remember more.
-            _ if error.kind() == ErrorKind::HistoryCompacted => {}
+            ErrorKind::HistoryCompacted => {}
             reason if is_contact_lost(reason) => {}
-            Reason::NotLeader | Reason::LeaderUnknown | Reason::OutcomeUnknown => self.round.is_hopeless = false,
-            Reason::Overloaded => {
+            ErrorKind::NotLeader | ErrorKind::LeaderUnknown | ErrorKind::OutcomeUnknown => {
+                self.round.is_hopeless = false
+            }
+            kind if asks_to_slow_down(kind) => {
                 self.round.is_hopeless = false;
                 self.round.is_over = request.effect != Effect::Read;
             }
-            Reason::WrongPartition => {
+            ErrorKind::WrongPartition => {
                 self.round.is_hopeless = false;
                 self.round.map_may_be_old = true;
             }
@@ -305,13 +307,13 @@ impl Attempts {
             return true;
         }
         // Followers that wait for a frozen leader are silent, too, until they have elected another.
-        let reasons = || self.errors.values().map(|error| error.reason);
-        let may_elect = reasons().all(is_contact_lost) && reasons().any(|reason| reason == Reason::DeadlineExceeded);
+        let kinds = || self.errors.values().map(|error| error.kind());
+        let may_elect = kinds().all(is_contact_lost) && kinds().any(|kind| kind == ErrorKind::DeadlineExceeded);
         // The first round may have spent its time on a slow node, before all connections broke. New ones get a try.
         let may_reconnect = self.rounds == 0
             && now.saturating_duration_since(self.round.began) >= HOPELESS_MAX
             && self.may_have_written
-            && reasons().all(|reason| reason == Reason::Unreachable);
+            && kinds().all(|kind| kind == ErrorKind::Unreachable);
         let may_wait =
             request.patience == Patience::UntilDeadline && (!self.round.is_hopeless || may_elect || may_reconnect);
         self.hopeless_since = if may_wait { None } else { self.hopeless_since.or(Some(self.round.began)) };
@@ -326,7 +328,7 @@ impl Attempts {
 
     /// Whether the last attempt was refused because the node is overloaded.
     pub(super) fn is_overloaded(&self) -> bool {
-        self.last.as_ref().is_some_and(|error| error.reason == Reason::Overloaded)
+        self.last.as_ref().is_some_and(|error| asks_to_slow_down(error.kind()))
     }
 
     /// How long to wait before the next round: a random time, so that clients do not return all at once.
@@ -337,7 +339,7 @@ impl Attempts {
         let full = self.next_pause.min(if is_quick { ELECTION_PAUSE_MAX } else { PAUSE_MAX });
         self.next_pause = 2 * full;
         match &self.last {
-            Some(error) if error.reason == Reason::Overloaded => {
+            Some(error) if asks_to_slow_down(error.kind()) => {
                 let asked = Duration::from_millis(error.retry_after_ms.into()).clamp(PAUSE_MIN, OVERLOADED_PAUSE_MAX);
                 asked + up_to_half(asked)
             }
@@ -362,22 +364,22 @@ impl Attempts {
             self.errors.iter().map(|(node, error)| format!("{node}: {}", error.kind().as_str())).collect();
         let asked = asked.join(", ");
         // An answer of a node tells more than a connection that failed.
-        let telling = self.errors.values().find(|error| !is_contact_lost(error.reason)).or(self.last.as_ref());
+        let telling = self.errors.values().find(|error| !is_contact_lost(error.kind())).or(self.last.as_ref());
         let error = match (self.last.as_ref().filter(|last| is_same_everywhere(last)).or(telling), self.no_quorum()) {
             (Some(last), _) if is_same_everywhere(last) => last.clone(),
             (None, _) if self.count > 0 => Error::new(
-                Reason::DeadlineExceeded,
+                ErrorKind::DeadlineExceeded,
                 "the deadline passed just after a split or merge had moved the key",
             ),
-            (None, _) => Error::new(Reason::LeaderUnknown, "no node is known that holds this part of the keyspace"),
+            (None, _) => Error::new(ErrorKind::LeaderUnknown, "no node is known that holds this part of the keyspace"),
             (_, Some(error)) if all_lost => with_still_possible(error.clone()),
-            (Some(last), _) if all_lost && last.reason != Reason::NotInitialized => {
-                let is_telling = matches!(last.reason, Reason::DeadlineExceeded | Reason::ClusterMismatch);
-                let reason = if is_telling { last.reason } else { Reason::Unreachable };
-                Error::new(reason, format!("no member of the partition answered ({asked}): {}", last.message))
+            (Some(last), _) if all_lost && last.kind() != ErrorKind::NotInitialized => {
+                let is_telling = matches!(last.kind(), ErrorKind::DeadlineExceeded | ErrorKind::ClusterMismatch);
+                let kind = if is_telling { last.kind() } else { ErrorKind::Unreachable };
+                Error::new(kind, format!("no member of the partition answered ({asked}): {}", last.message))
             }
-            (Some(last), _) if matches!(last.reason, Reason::NotLeader | Reason::WrongPartition) => Error::new(
-                Reason::LeaderUnknown,
+            (Some(last), _) if matches!(last.kind(), ErrorKind::NotLeader | ErrorKind::WrongPartition) => Error::new(
+                ErrorKind::LeaderUnknown,
                 format!("no replica accepted the request before its deadline ({asked}): {}", last.message),
             ),
             (Some(last), _) => last.clone(),
@@ -387,12 +389,12 @@ impl Attempts {
 
     /// Whether the last answer of this node was `NO_QUORUM`.
     pub(super) fn lacks_quorum(&self, node: NodeId) -> bool {
-        self.errors.get(&node).is_some_and(|error| error.reason == Reason::NoQuorum)
+        self.errors.get(&node).is_some_and(|error| error.kind() == ErrorKind::NoQuorum)
     }
 
     /// The answer of a member that has no contact with a quorum, if there was one.
     fn no_quorum(&self) -> Option<&Error> {
-        self.errors.values().find(|error| error.reason == Reason::NoQuorum)
+        self.errors.values().find(|error| error.kind() == ErrorKind::NoQuorum)
     }
 
     /// Gives an error the outcome of the write over all attempts: the last attempt alone may know less.
@@ -400,14 +402,14 @@ impl Attempts {
         let may_have_written = self.may_have_written(request);
         match request.effect {
             Effect::Read => Error { outcome: None, ..error },
-            Effect::WriteInSessionOfCaller if error.reason == Reason::SessionExpired => {
+            Effect::WriteInSessionOfCaller if error.kind() == ErrorKind::SessionExpired => {
                 let error = error.outcome(Outcome::Unknown);
                 if may_have_written { error } else { error.with(ATTEMPT_FACT, "not applied") }
             }
             Effect::Write | Effect::WriteInSessionOfCaller if planted(Bug::UnknownToldAsNotApplied) => {
                 error.outcome(Outcome::NotApplied)
             }
-            Effect::Write | Effect::WriteInSessionOfCaller if may_have_written && !is_decided_by_log(error.reason) => {
+            Effect::Write | Effect::WriteInSessionOfCaller if may_have_written && !is_decided_by_log(error.kind()) => {
                 outcome_unknown(error)
             }
             Effect::Write | Effect::WriteInSessionOfCaller => error.outcome(Outcome::NotApplied),
@@ -443,36 +445,41 @@ fn with_still_possible(error: Error) -> Error {
 
 /// Whether a replica has refused a request because it waits for a leader, or names one that did not serve it.
 fn is_sign_of_election(error: &Error) -> bool {
-    matches!(error.reason, Reason::NotLeader | Reason::LeaderUnknown) && !is_same_everywhere(error)
+    matches!(error.kind(), ErrorKind::NotLeader | ErrorKind::LeaderUnknown) && !is_same_everywhere(error)
+}
+
+/// Whether a node has refused a request because it gets too many, of all clients or of this one.
+const fn asks_to_slow_down(kind: ErrorKind) -> bool {
+    matches!(kind, ErrorKind::Overloaded | ErrorKind::RateLimited)
 }
 
 fn is_lost(error: &Error) -> bool {
-    error.reason == Reason::NoQuorum || is_contact_lost(error.reason)
+    error.kind() == ErrorKind::NoQuorum || is_contact_lost(error.kind())
 }
 
 /// Whether a request has failed because of a transaction over several partitions, so that another replica cannot help.
 fn is_same_everywhere(error: &Error) -> bool {
     let is_of_participant = || error.metadata.iter().any(|(name, _)| name == PARTICIPANT_FACT);
     error.kind() == ErrorKind::RowLocked
-        || matches!(error.reason, Reason::NoQuorum | Reason::LeaderUnknown) && is_of_participant()
+        || matches!(error.kind(), ErrorKind::NoQuorum | ErrorKind::LeaderUnknown) && is_of_participant()
 }
 
 /// The final error of a write of which an attempt may have been applied.
 fn outcome_unknown(last: Error) -> Error {
+    let cause = last.kind().as_str();
     let message = format!(
-        "the write was sent and may have been applied, or may still be; the last attempt ended with {}: {}",
-        last.reason.as_str(),
+        "the write was sent and may have been applied, or may still be; the last attempt ended with {cause}: {}",
         last.message
     );
-    Error { metadata: last.metadata, ..Error::new(Reason::OutcomeUnknown, message) }
-        .with("cause", last.reason.as_str())
+    Error { metadata: last.metadata, ..Error::new(ErrorKind::OutcomeUnknown, message) }
+        .with("cause", cause)
         .outcome(Outcome::Unknown)
 }
 
 /// Whether an error comes from applying the write in the log. All attempts have the same sequence, so the log answers
 /// each of them with this error, and none has changed anything.
-const fn is_decided_by_log(reason: Reason) -> bool {
-    matches!(reason, Reason::NotFound | Reason::NotANumber | Reason::NumberOverflow)
+const fn is_decided_by_log(kind: ErrorKind) -> bool {
+    matches!(kind, ErrorKind::NotFound | ErrorKind::LeaseEnded | ErrorKind::NotANumber | ErrorKind::NumberOverflow)
 }
 
 /// Whether the attempt that ended with this error has not written anything and will not.
@@ -480,11 +487,11 @@ pub(super) fn has_certainly_not_written(error: &Error) -> bool {
     match error.outcome {
         // The partition says `Unknown` because it knows nothing of earlier attempts. Those were judged by their own
         // errors.
-        _ if error.reason == Reason::SessionExpired => true,
+        _ if error.kind() == ErrorKind::SessionExpired => true,
         Some(outcome) => outcome == Outcome::NotApplied,
         None => {
-            matches!(error.reason, Reason::NotLeader | Reason::WrongPartition | Reason::NotInitialized)
-                || error.reason.code() == Code::InvalidArgument
+            matches!(error.kind(), ErrorKind::NotLeader | ErrorKind::WrongPartition | ErrorKind::NotInitialized)
+                || error.kind().code() == Code::InvalidArgument
         }
     }
 }

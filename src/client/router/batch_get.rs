@@ -26,7 +26,7 @@ use futures_util::{
     stream::{self, FuturesUnordered},
 };
 use meridian_base::{
-    error::{Error, Reason},
+    error::{Error, ErrorKind},
     key::{PartitionId, position},
 };
 use meridian_placement::Map;
@@ -222,7 +222,7 @@ impl<C: Caller> Router<C> {
             empty_rounds = if progress.open.len() < open { 0 } else { empty_rounds + 1 };
             if empty_rounds == EMPTY_ROUNDS_MAX {
                 let message = "the partitions of these keys, or their rows, change all the time; try again";
-                return Err(Error::new(Reason::Overloaded, message));
+                return Err(Error::new(ErrorKind::Overloaded, message));
             }
         }
         if consistency::confirms_absent(get.options.as_ref()) {
@@ -289,7 +289,7 @@ impl<C: Caller> Router<C> {
                 Answer::BatchGet(reply) if reply.items.len() == asked.len() => Ok(Some(reply)),
                 _ => Err(mismatched()),
             },
-            Err(error) if error.reason == Reason::CrossPartition => Ok(None),
+            Err(error) if error.kind() == ErrorKind::CrossPartition => Ok(None),
             Err(error) => Err(error),
         }
     }

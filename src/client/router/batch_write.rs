@@ -20,7 +20,7 @@ use crate::query;
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use meridian_base::{
-    error::{Error, Reason},
+    error::{Error, ErrorKind},
     feature::Level,
     key::{PartitionId, position, printable},
 };
@@ -329,7 +329,7 @@ pub(super) fn one_partition<'a>(
     if keys.len() > 1 {
         let keys: Vec<String> = keys.iter().map(|(partition, keys)| format!("{partition}: {keys}")).collect();
         return Err(Error::new(
-            Reason::CrossPartition,
+            ErrorKind::CrossPartition,
             format!(
                 "the keys of the atomic batch lie in {} partitions ({}), which needs feature level 3: install a newer \
                  release on every node, then run `meridian cluster upgrade`; or send atomic=false",

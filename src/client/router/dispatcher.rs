@@ -31,7 +31,7 @@ use super::{
 };
 use crate::consistency::Serve;
 use meridian_base::{
-    error::{Error, Outcome, Reason},
+    error::{Error, ErrorKind, Outcome},
     key::{NodeId, PartitionId},
     plant::{Bug, planted},
 };
@@ -332,7 +332,7 @@ impl<C: Caller> Dispatcher<C> {
             attempts.set_open(!open.is_empty());
             match ended {
                 TurnEnd::Overdue(why) => {
-                    self.replicas.note_failure(to.node, request.serve, why.reason);
+                    self.replicas.note_failure(to.node, request.serve, why.kind());
                     attempts.end_turn(request, to.node, why)?;
                 }
                 TurnEnd::Answered(from, answer) => {
@@ -365,7 +365,7 @@ impl<C: Caller> Dispatcher<C> {
         open: &mut OpenAttempts<'_>,
         unknown: Error,
     ) -> Result<PartitionReply, Error> {
-        if unknown.reason != Reason::OutcomeUnknown {
+        if unknown.kind() != ErrorKind::OutcomeUnknown {
             return Err(unknown);
         }
         while !open.is_empty() {
@@ -418,7 +418,7 @@ impl<C: Caller> Dispatcher<C> {
                 return Err(attempts.give_up(request));
             }
             let Some(until) = attempts.end_of_turn(request) else {
-                attempts.end_turn(request, node, Error::new(Reason::DeadlineExceeded, "the deadline passed"))?;
+                attempts.end_turn(request, node, Error::new(ErrorKind::DeadlineExceeded, "the deadline passed"))?;
                 continue;
             };
             if let Some(to) = open.find(partition.id, node) {
@@ -456,11 +456,11 @@ impl<C: Caller> Dispatcher<C> {
         if is_forwarded {
             attempts.note_forwarded(&error);
         }
-        self.replicas.note_failure(node, request.serve, error.reason);
-        if error.reason == Reason::Unreachable && request.needs_quorum() && attempts.count() == 1 {
+        self.replicas.note_failure(node, request.serve, error.kind());
+        if error.kind() == ErrorKind::Unreachable && request.needs_quorum() && attempts.count() == 1 {
             self.replicas.prepare_successors(partition, node);
         }
-        let (hint, is_elsewhere) = (error.hint, error.reason == Reason::WrongPartition);
+        let (hint, is_elsewhere) = (error.hint, error.kind() == ErrorKind::WrongPartition);
         attempts.note_partition(partition);
         attempts.fail(request, node, explain_old_node(request.op, node, error))?;
         if let Some(hint) = hint {
@@ -496,7 +496,7 @@ impl<C: Caller> Dispatcher<C> {
                     "the session has seen version {needed} of the map, but this node has only version {version}; try again, or ask \
                      another node"
                 );
-                return Err(Error::new(Reason::TooStale, message).with("wanted", needed));
+                return Err(Error::new(ErrorKind::TooStale, message).with("wanted", needed));
             }
             self.replicas.refresh_map(version, deadline).await;
         }
@@ -565,5 +565,5 @@ fn explain_old_node(op: &Op, node: NodeId, error: Error) -> Error {
     let message = format!(
         "{node} does not know {method}: install a newer release on every node, then run `meridian cluster upgrade`"
     );
-    Error { outcome: op.is_write().then_some(Outcome::NotApplied), ..Error::new(Reason::VersionMismatch, message) }
+    Error { outcome: op.is_write().then_some(Outcome::NotApplied), ..Error::new(ErrorKind::VersionMismatch, message) }
 }

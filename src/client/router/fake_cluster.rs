@@ -12,7 +12,7 @@ use crate::{
 };
 use bytes::Bytes;
 use meridian_base::{
-    error::{Error, Hint, Outcome, Reason},
+    error::{Error, ErrorKind, Hint, Outcome},
     feature::Level,
     key::{
         Epoch, KeyKind, KeyspaceId, Layout, NodeId, PartitionId, Replica, ReplicaId, Span, Tokens, position, successor,
@@ -45,7 +45,7 @@ pub(super) enum Fault {
     /// The connection is lost after the request was sent. The node does not execute it.
     RequestLost,
     /// The node refuses the request for this reason.
-    Refused(Reason),
+    Refused(ErrorKind),
 }
 
 /// A partition. Its replicas share the rows of the cluster.
@@ -241,20 +241,20 @@ impl ClusterState {
         self.layout.expect("set")
     }
 
-    fn error(&self, reason: Reason, part: Option<&FakePartition>) -> Error {
+    fn error(&self, kind: ErrorKind, part: Option<&FakePartition>) -> Error {
         let hint = Hint {
             partition: PartitionId(part.map_or(0, |part| part.id)),
             leader: part.and_then(|part| part.leader).map(NodeId),
             term: part.map_or(0, |part| part.term),
             map_version: self.version,
         };
-        Error::new(reason, format!("fake {}", reason.as_str())).outcome(Outcome::NotApplied).hint(hint)
+        Error::new(kind, format!("fake {}", kind.as_str())).outcome(Outcome::NotApplied).hint(hint)
     }
 
     fn execute(&mut self, node: u64, route: v1::Route, op: request::Op) -> Result<reply::Result, Error> {
         let part =
             self.partitions.iter().find(|part| part.id == route.partition && part.members.contains(&node)).cloned();
-        let Some(part) = part else { return Err(self.error(Reason::WrongPartition, None)) };
+        let Some(part) = part else { return Err(self.error(ErrorKind::WrongPartition, None)) };
         let write = !matches!(
             op,
             request::Op::Get(_) | request::Op::BatchGet(_) | request::Op::Scan(_) | request::Op::Count(_)
@@ -269,11 +269,11 @@ impl ClusterState {
         assert!(!consistency::degrades(options.as_ref()), "the router degrades by itself");
         let weak = options.is_some_and(|options| options.consistency() == v1::Consistency::Eventual);
         if !weak && self.no_quorum.contains(&part.id) {
-            return Err(self.error(Reason::NoQuorum, Some(&FakePartition { leader: None, ..part })));
+            return Err(self.error(ErrorKind::NoQuorum, Some(&FakePartition { leader: None, ..part })));
         }
         match part.leader {
-            None if !weak => return Err(self.error(Reason::LeaderUnknown, Some(&part))),
-            Some(leader) if write && leader != node => return Err(self.error(Reason::NotLeader, Some(&part))),
+            None if !weak => return Err(self.error(ErrorKind::LeaderUnknown, Some(&part))),
+            Some(leader) if write && leader != node => return Err(self.error(ErrorKind::NotLeader, Some(&part))),
             _ => {}
         }
         let tokens = query::tokens_of_pb(route.tokens.as_ref());
@@ -321,7 +321,7 @@ impl ClusterState {
     fn owns(&self, part: &FakePartition, key: &Bytes) -> Result<(), Error> {
         match part.span.contains(&position(self.layout(), key)) {
             true => Ok(()),
-            false => Err(self.error(Reason::WrongPartition, None)),
+            false => Err(self.error(ErrorKind::WrongPartition, None)),
         }
     }
 
@@ -349,14 +349,14 @@ impl ClusterState {
         let (span, tokens) = match self.layout() {
             Layout::Hashed => match Tokens::of_span(&part.span).and_then(|own| own.intersect(&tokens)) {
                 Some(tokens) => (asked, tokens),
-                None => return Err(self.error(Reason::WrongPartition, None)),
+                None => return Err(self.error(ErrorKind::WrongPartition, None)),
             },
             Layout::Ordered if self.has_missed_splits => (asked, Tokens::ALL),
             Layout::Ordered => {
                 let inside = asked.intersect(&part.span);
                 let leads = if reverse { inside.end == asked.end } else { inside.start == asked.start };
                 if inside.is_empty() || !leads {
-                    return Err(self.error(Reason::WrongPartition, None));
+                    return Err(self.error(ErrorKind::WrongPartition, None));
                 }
                 (inside, Tokens::ALL)
             }
@@ -398,10 +398,10 @@ impl ClusterState {
         let session = session.expect("the router attaches a session");
         if session.opened <= self.forgotten {
             // As in the real state machine, which cannot know whether there was an earlier attempt.
-            return Err(self.error(Reason::SessionExpired, None).outcome(Outcome::Unknown));
+            return Err(self.error(ErrorKind::SessionExpired, None).outcome(Outcome::Unknown));
         }
         if session.opened == AHEAD {
-            return Err(self.error(Reason::SessionAhead, None).outcome(Outcome::NotApplied));
+            return Err(self.error(ErrorKind::SessionAhead, None).outcome(Outcome::NotApplied));
         }
         // As in the real state machine: first looks for an answer that is remembered, even if the partition was split
         // since.
@@ -466,7 +466,7 @@ impl ClusterState {
                 self.owns(part, &delete.key)?;
                 let existed = self.rows.remove(&delete.key).is_some();
                 if delete.must_exist && !existed {
-                    return Err(self.error(Reason::NotFound, None));
+                    return Err(self.error(ErrorKind::NotFound, None));
                 }
                 Ok(applied(existed, None))
             }
@@ -508,7 +508,7 @@ impl Caller for Arc<FakeCluster> {
         tokio::time::sleep(Duration::from_millis(1)).await;
         while self.state.lock().silent.contains(&to.0) {
             if Instant::now() >= deadline {
-                return Err(Error::new(Reason::DeadlineExceeded, "fake: no answer").outcome(Outcome::Unknown));
+                return Err(Error::new(ErrorKind::DeadlineExceeded, "fake: no answer").outcome(Outcome::Unknown));
             }
             sleep_until(deadline.min(Instant::now() + Duration::from_millis(100))).await;
         }
@@ -521,7 +521,7 @@ impl Caller for Arc<FakeCluster> {
                 wait = Duration::from_millis(changes.wait_ms.into());
             }
             if state.down.contains(&to.0) {
-                return Err(Error::new(Reason::Unreachable, "fake: refused").outcome(Outcome::NotApplied));
+                return Err(Error::new(ErrorKind::Unreachable, "fake: refused").outcome(Outcome::NotApplied));
             }
             let Some(route) = question.route else {
                 state.sessions += 1;
@@ -535,18 +535,18 @@ impl Caller for Arc<FakeCluster> {
             };
             if let request::Op::OpenSession(_) = op {
                 let part = state.partitions.iter().find(|part| part.id == route.partition);
-                let reason =
-                    if state.no_quorum.contains(&route.partition) { Reason::NoQuorum } else { Reason::NotLeader };
-                let pong = reply::Result::Error((&state.error(reason, part)).into());
+                let kind =
+                    if state.no_quorum.contains(&route.partition) { ErrorKind::NoQuorum } else { ErrorKind::NotLeader };
+                let pong = reply::Result::Error((&state.error(kind, part)).into());
                 return Ok(v1::Reply { id: 0, result: Some(pong) });
             }
             state.calls.push((to.0, name_of(&op)));
             let fault = if state.faults.is_empty() { None } else { Some(state.faults.remove(0)) };
             match fault {
                 Some(Fault::RequestLost) => (None, fault),
-                Some(Fault::Refused(reason)) => {
+                Some(Fault::Refused(kind)) => {
                     let part = state.partitions.iter().find(|part| part.id == route.partition).cloned();
-                    (Some(Err(state.error(reason, part.as_ref()))), fault)
+                    (Some(Err(state.error(kind, part.as_ref()))), fault)
                 }
                 _ => (Some(state.execute(to.0, route, op)), fault),
             }
@@ -556,7 +556,7 @@ impl Caller for Arc<FakeCluster> {
             sleep_until(deadline.min(Instant::now() + Duration::from_millis(1_500))).await;
         }
         if matches!(fault, Some(Fault::AnswerHangs | Fault::AnswerLost | Fault::RequestLost)) {
-            return Err(Error::new(Reason::Unreachable, "fake: connection lost").outcome(Outcome::Unknown));
+            return Err(Error::new(ErrorKind::Unreachable, "fake: connection lost").outcome(Outcome::Unknown));
         }
         let result = match result.expect("executed or refused") {
             Ok(result) => result,

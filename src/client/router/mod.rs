@@ -74,7 +74,7 @@ use super::{query, routing::Routing};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use meridian_base::{
-    error::{Error, Outcome, Reason},
+    error::{Error, ErrorKind, Outcome},
     key::{KeyKind, KeyspaceId, Layout, PartitionId, position},
 };
 use meridian_placement::{Map, map::DRIVER_KEYSPACE};
@@ -155,7 +155,7 @@ impl<C: Caller> Router<C> {
     /// Executes a request, at most until `deadline`. Ignores its route: the router finds the partitions itself.
     ///
     /// # Errors
-    /// Any [`Reason`]. The error of a write has the outcome of the write.
+    /// Any [`ErrorKind`]. The error of a write has the outcome of the write.
     pub async fn execute(&self, request: v1::Request, deadline: Instant) -> Result<v1::reply::Result, Error> {
         let Some(op) = request.op else { return Err(Error::field("op", "the request names no operation")) };
         self.execute_op(&mut op.into(), deadline).await?.into_api()
@@ -206,7 +206,7 @@ impl<C: Caller> Router<C> {
             Op::DeleteRange(delete) => {
                 self.delete_range(take(delete), steps).await.map(Answer::DeleteRange).map_err(or_not_applied)
             }
-            _ => Err(Error::new(Reason::Internal, "this operation has no steps")),
+            _ => Err(Error::new(ErrorKind::Internal, "this operation has no steps")),
         }
     }
 
@@ -245,14 +245,14 @@ impl<C: Caller> Router<C> {
             if self.routing().map().version() == 0 {
                 let message =
                     "the cluster has not been formed yet; `meridian cluster status` says what its nodes wait for";
-                return Error::new(Reason::NotInitialized, message);
+                return Error::new(ErrorKind::NotInitialized, message);
             }
 
             if let Err(unconfirmed) = self.caller().confirm_map(deadline).await {
                 return unconfirmed.with("keyspace", name);
             }
             sleep_until(until).await;
-            Error::new(Reason::KeyspaceUnknown, format!("there is no keyspace \"{name}\"")).in_field("keyspace")
+            Error::new(ErrorKind::KeyspaceUnknown, format!("there is no keyspace \"{name}\"")).in_field("keyspace")
         };
 
         tokio::select! {
@@ -295,5 +295,5 @@ pub(super) fn outcome_unknown(error: Error) -> Error {
 
 /// The error for an answer that does not belong to the request.
 pub(super) fn mismatched() -> Error {
-    Error::new(Reason::Internal, "a node's answer does not match the request")
+    Error::new(ErrorKind::Internal, "a node's answer does not match the request")
 }

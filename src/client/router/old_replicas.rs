@@ -16,7 +16,7 @@ use super::{
 };
 use bytes::Bytes;
 use meridian_base::{
-    error::{Error, Reason},
+    error::{Error, ErrorKind},
     key::{NodeId, Span},
     plant::{Bug, planted},
 };
@@ -55,7 +55,7 @@ pub(super) fn may_be_last_resort(read: &v1::ReadInfo, request: &PartitionRequest
 /// The error in the place of an outdated answer.
 pub(super) fn refusal(from: &Destination) -> Error {
     let message = format!("the replica of {} on {} has not caught up with the map yet", from.partition, from.node);
-    Error::new(Reason::TooStale, message)
+    Error::new(ErrorKind::TooStale, message)
 }
 
 /// Asks nodes that lack a partition for those from which it may have been split. A replica answers only for keys that it has.

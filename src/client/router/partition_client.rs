@@ -20,7 +20,7 @@ use crate::{
 };
 use futures_util::{FutureExt as _, StreamExt as _, stream::FuturesUnordered};
 use meridian_base::{
-    error::{Error, Outcome, Reason},
+    error::{Error, ErrorKind, Outcome},
     key::{NodeId, PartitionId},
     plant::{Bug, planted},
 };
@@ -120,7 +120,7 @@ impl<C: Caller> PartitionClient<C> {
         let half = now + deadline.saturating_duration_since(now) / 2;
         let strong = PartitionRequest::read(locate, op, tokens, serve, half);
         let error = match self.dispatcher.send(&PartitionRequest { patience: Patience::Short, ..strong }).await {
-            Err(error) if is_unavailable(error.reason) => error,
+            Err(error) if is_unavailable(error.kind()) => error,
             other => return other,
         };
         if let Some(Some(options)) = op.options_mut() {
@@ -206,7 +206,7 @@ impl<C: Caller> PartitionClient<C> {
             if tried == SESSIONS_PER_WRITE_MAX {
                 return Err(error);
             }
-            if error.reason == Reason::SessionAhead {
+            if error.kind() == ErrorKind::SessionAhead {
                 ahead.push(ticket.opened_by());
                 // The partition compares the session with its leader's clock, so a session of the leader is never
                 // ahead.
@@ -311,7 +311,7 @@ impl<C: Caller> PartitionClient<C> {
         let replicas = self.dispatcher.replicas();
         let nodes = replicas.session_openers(first, ahead);
         let mut last = match nodes.is_empty() {
-            true => Error::new(Reason::NotInitialized, "no node is known yet"),
+            true => Error::new(ErrorKind::NotInitialized, "no node is known yet"),
             false => no_session_in_time(),
         };
         let mut nodes = nodes.into_iter();
@@ -351,7 +351,8 @@ fn set_session(op: &mut Op, new: Option<v1::WriteSession>) {
 
 /// Whether a partition refused a write only because of its session, so that it can be sent in another one.
 fn is_session_refused(error: &Error) -> bool {
-    matches!(error.reason, Reason::SessionExpired | Reason::SessionAhead) && error.outcome == Some(Outcome::NotApplied)
+    matches!(error.kind(), ErrorKind::SessionExpired | ErrorKind::SessionAhead)
+        && error.outcome == Some(Outcome::NotApplied)
 }
 
 /// Refuses the answer of an older node to a read at a time: it has ignored the time, and sent the current rows.
@@ -365,5 +366,5 @@ fn check_is_past(reply: &mut PartitionReply) -> Result<(), Error> {
         "{} cannot read at a time: install a newer release on every node, then run `meridian cluster upgrade`",
         reply.node
     );
-    Err(Error::new(Reason::VersionMismatch, message))
+    Err(Error::new(ErrorKind::VersionMismatch, message))
 }

@@ -3,7 +3,7 @@
 use super::KeyspaceInfo;
 use crate::consistency::Serve;
 use meridian_base::{
-    error::{Error, Reason},
+    error::{Error, ErrorKind},
     key::{NodeId, PartitionId},
 };
 use meridian_placement::{Map, Partition};
@@ -90,7 +90,7 @@ impl<'a> PartitionRequest<'a> {
 
         let Some(key) = self.op.key().filter(|_| !may_have_written) else {
             let message = format!("keyspace {name:?} has changed during the call; try again");
-            return Err(Error::new(Reason::LeaderUnknown, message).with("keyspace", name));
+            return Err(Error::new(ErrorKind::LeaderUnknown, message).with("keyspace", name));
         };
         Ok(successor.locate(map, key).and_then(|id| map.partition(id)))
     }

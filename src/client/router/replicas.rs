@@ -8,7 +8,7 @@ use super::{
 };
 use crate::{consistency::Serve, routing::Routing};
 use meridian_base::{
-    error::{Error, Reason},
+    error::{Error, ErrorKind},
     feature::Level,
     key::{NodeId, PartitionId},
 };
@@ -173,15 +173,17 @@ impl<C: Caller> Replicas<C> {
     }
 
     /// Notes that a node has not served a request. A near replica that lags or has lost its leader must not delay each read.
-    pub(super) fn note_failure(&self, node: NodeId, serve: Serve, reason: Reason) {
+    pub(super) fn note_failure(&self, node: NodeId, serve: Serve, kind: ErrorKind) {
         let is_unfit = matches!(
-            reason,
-            Reason::DeadlineExceeded
-                | Reason::TooStale
-                | Reason::NoQuorum
-                | Reason::NotLeader
-                | Reason::LeaderUnknown
-                | Reason::Overloaded
+            kind,
+            ErrorKind::DeadlineExceeded
+                | ErrorKind::TooStale
+                | ErrorKind::NoQuorum
+                | ErrorKind::NotLeader
+                | ErrorKind::LeaderUnknown
+                | ErrorKind::RowLocked
+                | ErrorKind::Overloaded
+                | ErrorKind::RateLimited
         );
         if is_unfit && matches!(serve, Serve::LeaderOrNearer | Serve::NearestFirst) {
             self.distances.avoid(node, serve);
@@ -213,11 +215,13 @@ impl<C: Caller> Replicas<C> {
         let result = match answer {
             Ok(op::Reply { result: Some(Answer::Error(error)), .. }) => Err(Error::from(error)),
             Ok(op::Reply { result: Some(result), .. }) => Ok(result),
-            Ok(op::Reply { result: None, .. }) => Err(Error::new(Reason::Internal, format!("{node} answered nothing"))),
+            Ok(op::Reply { result: None, .. }) => {
+                Err(Error::new(ErrorKind::Internal, format!("{node} answered nothing")))
+            }
             Err(error) => Err(error),
         };
         match &result {
-            Err(error) if is_contact_lost(error.reason) => self.suspects.add(node),
+            Err(error) if is_contact_lost(error.kind()) => self.suspects.add(node),
             _ => self.suspects.remove(node),
         }
         result
@@ -295,19 +299,26 @@ pub(super) fn outgoing(partition: PartitionId, op: &Op, tokens: Option<v1::Token
 }
 
 /// Whether an error says that the node cannot serve anybody now, whatever the partition.
-pub(super) const fn is_contact_lost(reason: Reason) -> bool {
+pub(super) const fn is_contact_lost(kind: ErrorKind) -> bool {
     matches!(
-        reason,
-        Reason::Unreachable
-            | Reason::Stopping
-            | Reason::DeadlineExceeded
-            | Reason::NotInitialized
-            | Reason::ClusterMismatch
+        kind,
+        ErrorKind::Unreachable
+            | ErrorKind::Stopping
+            | ErrorKind::DeadlineExceeded
+            | ErrorKind::NotInitialized
+            | ErrorKind::ClusterMismatch
     )
 }
 
 /// Whether a read may be answered in a weaker way after this error, or a scan may leave the partition out.
-pub(super) const fn is_unavailable(reason: Reason) -> bool {
-    matches!(reason, Reason::NoQuorum | Reason::LeaderUnknown | Reason::TooStale | Reason::Overloaded)
-        || (is_contact_lost(reason) && !matches!(reason, Reason::NotInitialized))
+pub(super) const fn is_unavailable(kind: ErrorKind) -> bool {
+    matches!(
+        kind,
+        ErrorKind::NoQuorum
+            | ErrorKind::LeaderUnknown
+            | ErrorKind::RowLocked
+            | ErrorKind::TooStale
+            | ErrorKind::Overloaded
+            | ErrorKind::RateLimited
+    ) || (is_contact_lost(kind) && !matches!(kind, ErrorKind::NotInitialized))
 }

@@ -9,7 +9,7 @@ use super::{KeyspaceInfo, Router, caller::Caller, mismatched, or_not_applied, ou
 use crate::{progress::range::Coverage, query};
 use bytes::Bytes;
 use meridian_base::{
-    error::{Error, Reason},
+    error::{Error, ErrorKind},
     feature::Level,
     key::{KeyspaceId, Layout, PartitionId, Span, position, position_of_token, printable, successor},
 };
@@ -83,7 +83,7 @@ pub(super) fn one_partition<'a>(
             Located::In(_) | Located::Several => {
                 let message = "the rows of the transaction lie in several partitions, which needs feature level 3: install \
                                a newer release on every node, then run `meridian cluster upgrade`";
-                return Err(Error::new(Reason::CrossPartition, message));
+                return Err(Error::new(ErrorKind::CrossPartition, message));
             }
         }
     }

@@ -20,7 +20,7 @@ use super::{
 };
 use futures_util::future::try_join_all;
 use meridian_base::{
-    error::{Error, ErrorKind, Reason},
+    error::{Error, ErrorKind},
     key::PartitionId,
 };
 use meridian_placement::Map;
@@ -120,13 +120,13 @@ impl<C: Caller> Router<C> {
                 }
                 Ok(false) => {}
                 // A partition was split meanwhile.
-                Err(error) if error.reason == Reason::CrossPartition => {}
+                Err(error) if error.kind() == ErrorKind::CrossPartition => {}
                 Err(error) => return Err(error),
             }
             sleep(AGAIN_AFTER).await;
             if Instant::now() >= deadline {
                 let message = "the deadline passed, and the rows changed each time while they were checked";
-                return Err(Error::of_kind(ErrorKind::TransactionConflict, message));
+                return Err(Error::new(ErrorKind::TransactionConflict, message));
             }
         }
     }

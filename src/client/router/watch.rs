@@ -20,7 +20,7 @@ use crate::{
 use bytes::Bytes;
 use futures_util::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use meridian_base::{
-    error::{Error, ErrorKind, Reason},
+    error::{Error, ErrorKind},
     key::{Layout, Version, hex},
 };
 use meridian_env as env;
@@ -195,7 +195,7 @@ impl<C: Caller> Router<C> {
         let is_new = request.token.is_empty();
         let mut watch = self.watch(request).await?;
         // The empty batch that says that the watch has begun.
-        let late = |_| Error::new(Reason::DeadlineExceeded, "the deadline passed before the watch began");
+        let late = |_| Error::new(ErrorKind::DeadlineExceeded, "the deadline passed before the watch began");
         let mut batch = timeout_at(deadline, watch.next()).await.map_err(late)??;
         if !is_new {
             let mut until = deadline.min(Instant::now() + Duration::from_millis(query.wait_ms.into()));
@@ -250,7 +250,7 @@ impl<C: Caller> RowWatch<C> {
                 None => Ok(self.questions.next().await),
             };
             let Ok(answer) = answer else { continue };
-            let answer = answer.ok_or_else(|| Error::new(Reason::Internal, "a watch has no request under way"))?;
+            let answer = answer.ok_or_else(|| Error::new(ErrorKind::Internal, "a watch has no request under way"))?;
             if let Some(batch) = self.add(answer)? {
                 return Ok(batch);
             }
@@ -430,11 +430,11 @@ impl<C: Caller> RowWatch<C> {
         }
         let map = self.router.routing().map();
         if !map.keyspaces().contains_key(&self.keyspace.id) {
-            return Err(Error::new(Reason::KeyspaceUnknown, "the keyspace was dropped while it was watched"));
+            return Err(Error::new(ErrorKind::KeyspaceUnknown, "the keyspace was dropped while it was watched"));
         }
         let now = Instant::now();
         let since = *self.failing.entry(cell).or_insert_with(|| now.checked_sub(overdue).unwrap_or(now));
-        let is_unreached = matches!(error.reason, Reason::DeadlineExceeded | Reason::ClusterMismatch);
+        let is_unreached = matches!(error.kind(), ErrorKind::DeadlineExceeded | ErrorKind::ClusterMismatch);
         if (error.is_retryable() || is_unreached) && since.elapsed() < FAILING_MAX {
             tracing::debug!(%error, "a partition does not answer a watcher; asking again");
             return Ok(());
@@ -466,7 +466,7 @@ impl<C: Caller> Router<C> {
                  cluster upgrade`",
                 if until > 0 { " in order" } else { "" }
             );
-            Error::new(Reason::VersionMismatch, message)
+            Error::new(ErrorKind::VersionMismatch, message)
         })?;
         Ok((query::coverage_of_pb(answer.covered.as_ref())?, changes))
     }

@@ -27,7 +27,7 @@ use futures_util::{
 };
 use hot_rows::Place;
 use meridian_base::{
-    error::{ErrorKind, Outcome, Reason},
+    error::{ErrorKind, Outcome},
     feature::Level,
     key::Span,
 };
@@ -222,7 +222,7 @@ fn pause_after(run: u32) -> Duration {
 
 fn too_many_waiters((keyspace, key): &Place) -> Error {
     let message = format!("too many transactions wait for {}", name_of_row(keyspace, key));
-    not_applied(meridian_base::error::Error::of_kind(ErrorKind::TransactionConflict, message))
+    not_applied(meridian_base::error::Error::new(ErrorKind::TransactionConflict, message))
 }
 
 /// The error of a transaction that did not come to an end.
@@ -231,10 +231,10 @@ fn late(conflict: Option<&str>) -> Error {
         Some(changed) => {
             let message =
                 format!("the deadline passed, and {changed} had changed each time that the transaction ended");
-            meridian_base::error::Error::of_kind(ErrorKind::TransactionConflict, message)
+            meridian_base::error::Error::new(ErrorKind::TransactionConflict, message)
         }
         None => meridian_base::error::Error::new(
-            Reason::DeadlineExceeded,
+            ErrorKind::DeadlineExceeded,
             "the deadline passed before the transaction ended",
         ),
     };
@@ -633,7 +633,7 @@ impl Transaction {
             let changed = name_of_change(&request, &reply);
             if reply.changed_rows.first().is_some_and(|at| (*at as usize) < required) {
                 let message = format!("{changed} is not as the transaction requires it");
-                let error = meridian_base::error::Error::of_kind(ErrorKind::RequirementFailed, message);
+                let error = meridian_base::error::Error::new(ErrorKind::RequirementFailed, message);
                 return Err(error.outcome(Outcome::NotApplied).into());
             }
             self.run.state.lock().hot.changed.extend(changed_rows(&request, &reply));

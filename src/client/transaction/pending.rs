@@ -5,7 +5,7 @@
 use super::hot_rows::Place;
 use crate::Error;
 use bytes::Bytes;
-use meridian_base::error::{self, Outcome, Reason};
+use meridian_base::error::{self, ErrorKind, Outcome};
 use meridian_proto::v1::{self, batch_item};
 
 #[derive(Clone)]
@@ -92,5 +92,5 @@ fn mixed_increment() -> Error {
 
 fn overflow() -> Error {
     let message = "the increments of a row add up to more than 64 bits";
-    error::Error::new(Reason::NumberOverflow, message).outcome(Outcome::NotApplied).into()
+    error::Error::new(ErrorKind::NumberOverflow, message).outcome(Outcome::NotApplied).into()
 }

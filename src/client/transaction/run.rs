@@ -322,7 +322,7 @@ pub(super) fn not_applied(error: impl Into<error::Error>) -> Error {
 
 fn conflict_error(changed: &str) -> Error {
     let message = format!("{changed} has changed since the transaction has read it: return this error, to run again");
-    error::Error::of_kind(ErrorKind::TransactionConflict, message).into()
+    error::Error::new(ErrorKind::TransactionConflict, message).into()
 }
 
 pub(super) fn changed_rows(request: &v1::TransactRequest, reply: &v1::TransactReply) -> impl Iterator<Item = Place> {

@@ -1,7 +1,7 @@
 //! Sessions: which answers are remembered, and which are forgotten. A write whose answer is forgotten is refused.
 
 use super::*;
-use meridian_base::error::{Error, Outcome, Reason};
+use meridian_base::error::{Error, ErrorKind, Outcome};
 use std::collections::BTreeMap;
 
 fn small(sessions_max: u64, replies_per_session_max: u64) -> Log {
@@ -70,7 +70,7 @@ fn acknowledged_answers_are_forgotten_and_then_refused() {
     assert!(log.store.session_bytes() * 10 < full);
     let late = add(&mut log, session(1, 99));
     let error = Error::from(late.answer.unwrap_err());
-    assert_eq!((error.reason, error.outcome), (Reason::SessionExpired, Some(Outcome::Unknown)));
+    assert_eq!((error.kind(), error.outcome), (ErrorKind::SessionExpired, Some(Outcome::Unknown)));
     assert!(add(&mut log, session(1, 100)).replayed);
     assert_eq!(log.value("n"), Some("101".into()));
 }
@@ -181,7 +181,7 @@ fn a_session_from_the_future_is_refused() {
     let opened = version_at(START_MS + SESSION_AHEAD_MAX_MS + 1000);
     let ahead = add(&mut log, WriteId { opened, ..session(1, 1) });
     let error = Error::from(ahead.answer.unwrap_err());
-    assert_eq!((error.reason, error.outcome), (Reason::SessionAhead, Some(Outcome::NotApplied)));
+    assert_eq!((error.kind(), error.outcome), (ErrorKind::SessionAhead, Some(Outcome::NotApplied)));
     assert_eq!(log.store.sessions(), 0);
 }
 

@@ -1,7 +1,7 @@
 //! One rule of apply at a time.
 
 use super::*;
-use meridian_base::error::{Error, Outcome, Reason};
+use meridian_base::error::{Error, ErrorKind, Outcome};
 
 #[test]
 fn put_get_delete() {
@@ -65,7 +65,7 @@ fn a_delete_with_must_exist_refuses_a_missing_row() {
     let refusal = log.op(Op::Single(missing.clone())).unwrap_err();
     assert_eq!(refusal, Refusal::NotFound { key: "k".into() });
     let error = Error::from(refusal);
-    assert_eq!((error.reason, error.outcome), (Reason::NotFound, Some(Outcome::NotApplied)));
+    assert_eq!((error.kind(), error.outcome), (ErrorKind::NotFound, Some(Outcome::NotApplied)));
     log.single(put("k", "1"));
     assert!(log.single(missing).existed);
 }
@@ -81,7 +81,7 @@ fn increments_refuse_values_that_are_not_numbers() {
     assert_eq!(overflow, Refusal::NumberOverflow { key: "max".into() });
     log.single(put("text", "seven"));
     let text = log.op(Op::Single(increment("text", 1))).unwrap_err();
-    assert_eq!(Error::from(text).reason, Reason::NotANumber);
+    assert_eq!(Error::from(text).kind(), ErrorKind::NotANumber);
     assert_eq!((log.value("max"), log.value("text")), (Some(i64::MAX.to_string().into()), Some("seven".into())));
 }
 
@@ -109,7 +109,7 @@ fn a_write_to_another_partition_is_refused_and_not_remembered() {
     for key in ["", "a", "d", "e"] {
         let reply = log.write(Some(session(1, 1)), Op::Single(put(key, "1")));
         let error = Error::from(reply.answer.unwrap_err());
-        assert_eq!((error.reason, error.outcome), (Reason::WrongPartition, Some(Outcome::NotApplied)));
+        assert_eq!((error.kind(), error.outcome), (ErrorKind::WrongPartition, Some(Outcome::NotApplied)));
         assert!(log.store.get(&key.into()).is_err());
     }
     assert_eq!(log.store.sessions(), 0);

@@ -4,7 +4,7 @@
 
 use super::incidents::shortened;
 use meridian_base::{
-    error::Reason,
+    error::ErrorKind,
     key::{PartitionId, ReplicaId},
 };
 use meridian_log::is_obstacle;
@@ -20,11 +20,11 @@ const TRY_AGAIN_AFTER: Duration = Duration::from_secs(20);
 /// Pause between two attempts while its files cannot be used.
 const UNUSABLE_PAUSE: Duration = Duration::from_secs(2);
 /// The reason of an attempt that has failed without any sign of damage.
-pub(crate) const FILES_UNUSABLE: Reason = Reason::Unreachable;
+pub(crate) const FILES_UNUSABLE: ErrorKind = ErrorKind::Unreachable;
 
 /// The reason of an attempt that has failed with this error.
-pub(crate) fn reason_of(error: &io::Error) -> Reason {
-    if is_obstacle(error) { FILES_UNUSABLE } else { Reason::Corrupt }
+pub(crate) fn reason_of(error: &io::Error) -> ErrorKind {
+    if is_obstacle(error) { FILES_UNUSABLE } else { ErrorKind::Corrupt }
 }
 
 pub(crate) type Key = (PartitionId, ReplicaId);
@@ -94,10 +94,10 @@ impl StoppedReplicas {
     }
 
     /// Notes that a replica has failed to open.
-    pub(crate) fn note_failure(&self, key: Key, known_from: u64, reason: Reason, what: &str) {
+    pub(crate) fn note_failure(&self, key: Key, known_from: u64, kind: ErrorKind, what: &str) {
         let mut all = self.0.lock();
         let (cause, since) = match all.get(&key).map(|before| (before.cause, before.since)) {
-            _ if reason == FILES_UNUSABLE => (Cause::Unusable, Instant::now()),
+            _ if kind == FILES_UNUSABLE => (Cause::Unusable, Instant::now()),
             None | Some((Cause::BadMemory | Cause::Unusable, _)) => (Cause::NotOpenYet, Instant::now()),
             Some((Cause::NotOpenYet, since)) if since.elapsed() < DAMAGED_AFTER => (Cause::NotOpenYet, since),
             Some(_) => (Cause::CannotOpen, Instant::now()),

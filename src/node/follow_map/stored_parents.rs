@@ -38,9 +38,9 @@ pub(super) async fn secure(node: &Arc<Node>, old: &Map, new: &Map) -> bool {
 
     for key @ (id, replica) in unnamed {
         match open(node, key, new).await {
-            Err(error) if error.reason == FILES_UNUSABLE => {
+            Err(error) if error.kind() == FILES_UNUSABLE => {
                 let what = format!("{id} cannot be opened: {}", error.message);
-                node.damage.stopped.note_failure(key, new.version(), error.reason, &what);
+                node.damage.stopped.note_failure(key, new.version(), error.kind(), &what);
                 must_wait = true;
                 continue;
             }

@@ -24,7 +24,7 @@ use super::{
 };
 use crate::limits::full::Full;
 use meridian_base::{
-    error::{Error, ErrorKind, Outcome, Reason},
+    error::{Error, ErrorKind, Outcome},
     key::{NodeId, PartitionId},
 };
 use meridian_kv as kv;
@@ -445,7 +445,7 @@ impl WritePermit {
     ) -> Result<Amount, Error> {
         if self.partition.node.has_lost_files.load(Ordering::Relaxed) {
             let message = format!("this member of {} has lost files; see `meridian cluster doctor`", self.partition.id);
-            return Err(Error::new(Reason::LeaderUnknown, message).outcome(Outcome::NotApplied).retry_after(100));
+            return Err(Error::new(ErrorKind::LeaderUnknown, message).outcome(Outcome::NotApplied).retry_after(100));
         }
         if let Some(child) = backlog.awaited_child.upgrade() {
             let message = format!(
@@ -547,7 +547,7 @@ mod tests {
     use super::*;
     use bytes::Bytes;
     use kv::{Action, Condition, Item, Op};
-    use meridian_base::error::Reason;
+    use meridian_base::error::ErrorKind;
 
     fn item(action: Action) -> Item {
         Item { key: "a".into(), condition: Condition::Any, action, return_previous: false }
@@ -584,7 +584,7 @@ mod tests {
         let mut first = one.permit(soon(), None);
         (0..3).for_each(|_| first.admit(&put(1), 0).unwrap());
         let refused = first.admit(&put(1), 0).unwrap_err();
-        assert_eq!((refused.reason, refused.outcome), (Reason::Overloaded, Some(Outcome::NotApplied)));
+        assert_eq!((refused.kind(), refused.outcome), (ErrorKind::Overloaded, Some(Outcome::NotApplied)));
         assert_eq!(budget(&refused), "partition_writes", "a partition can use half of the budget");
         let mut second = two.permit(soon(), None);
         (0..3).for_each(|_| second.admit(&put(1), 0).unwrap());
@@ -608,10 +608,10 @@ mod tests {
         admission.set_memory(MemoryUse { rows: 1_000, ..MemoryUse::default() }, 1_000, 1);
         assert!(admission.is_full());
         let refused = permit.admit(&put(1), 0).unwrap_err();
-        assert_eq!((refused.reason, refused.retry_after_ms), (Reason::MemoryFull, 2_000));
+        assert_eq!((refused.kind(), refused.retry_after_ms), (ErrorKind::MemoryFull, 2_000));
         assert!(refused.message.contains("rows take 1000 bytes"), "{refused}");
         let put_and_delete = vec![item(Action::Delete { must_exist: true }), item(Action::Increment { delta: 1 })];
-        assert_eq!(permit.admit(&of(Op::Batch(put_and_delete)), 0).unwrap_err().reason, Reason::MemoryFull);
+        assert_eq!(permit.admit(&of(Op::Batch(put_and_delete)), 0).unwrap_err().kind(), ErrorKind::MemoryFull);
         let all = Op::DeleteRange { span: meridian_base::key::Span::all(), tokens: None, versioned: false };
         let deletes = [delete(), of(Op::Batch(vec![item(Action::Delete { must_exist: true })])), of(all)];
         deletes.iter().for_each(|write| permit.admit(write, 0).unwrap());
@@ -620,7 +620,7 @@ mod tests {
         permit.admit(&put(1), 0).unwrap();
         let refused = partition.permit(soon(), Some((NodeId(3), Full::Memory))).admit(&put(1), 0).unwrap_err();
         assert!(
-            refused.reason == Reason::MemoryFull && refused.message.starts_with("n3 has a replica of p1"),
+            refused.kind() == ErrorKind::MemoryFull && refused.message.starts_with("n3 has a replica of p1"),
             "{refused}"
         );
     }

@@ -16,7 +16,7 @@
 //!   because the size is not known in advance.
 
 use bytes::Bytes;
-use meridian_base::error::{Error, Reason};
+use meridian_base::error::{Error, ErrorKind};
 use meridian_telemetry as telemetry;
 use std::{
     sync::{
@@ -237,7 +237,7 @@ impl ResponseBudget {
             "{used} bytes of answers wait on this node until clients read them, and {limit} is the limit: read the answers \
              that were asked for, ask for less at once, or try again in {RETRY_MS} ms"
         );
-        let error = Error::new(Reason::Overloaded, message).retry_after(RETRY_MS);
+        let error = Error::new(ErrorKind::Overloaded, message).retry_after(RETRY_MS);
         error.with("budget", "answer_bytes").with("limit", limit).with("used", used)
     }
 }
@@ -278,7 +278,7 @@ mod tests {
         let second = budget.count(vec![2; 5_000].into());
         assert_eq!(budget.used(), (14_000, 10_000));
         let refused = budget.wait_for_room(soon()).await.unwrap_err();
-        assert_eq!((refused.reason, refused.outcome), (Reason::Overloaded, None));
+        assert_eq!((refused.kind(), refused.outcome), (ErrorKind::Overloaded, None));
         let mut waits = Box::pin(budget.wait_for_room(soon()));
         assert!(waits.as_mut().now_or_never().is_none());
         assert_eq!(slice[0], 1);

@@ -10,7 +10,7 @@ use super::{offer::offer_through, sender::probe, versions::Versions};
 use crate::{CONTACT_LOST_AFTER, Node};
 use futures_util::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use meridian_base::{
-    error::{Error, Reason},
+    error::{Error, ErrorKind},
     key::NodeId,
 };
 use meridian_transport::Kind;
@@ -88,11 +88,11 @@ async fn ask_urgently(node: &Node, member: NodeId) -> Option<Versions> {
 }
 
 fn unconfirmed(node: &Node) -> Error {
-    let (reason, why) = if node.liveness.quorum_lost(&node.driver().members()) {
-        (Reason::NoQuorum, "it has no contact with a quorum of the placement driver")
+    let (kind, why) = if node.liveness.quorum_lost(&node.driver().members()) {
+        (ErrorKind::NoQuorum, "it has no contact with a quorum of the placement driver")
     } else {
-        (Reason::LeaderUnknown, "the placement driver has not confirmed its map in time")
+        (ErrorKind::LeaderUnknown, "the placement driver has not confirmed its map in time")
     };
     let message = format!("{} cannot tell which keyspaces exist now, because {why}", node.id());
-    Error::new(reason, message).with("next", "check the name of the keyspace, and run `meridian cluster doctor`")
+    Error::new(kind, message).with("next", "check the name of the keyspace, and run `meridian cluster doctor`")
 }

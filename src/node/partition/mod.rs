@@ -43,7 +43,7 @@ use bytes::Bytes;
 pub use gauges::Gauges;
 use lock_queues::LockQueues;
 use meridian_base::{
-    error::{Error, Hint, Outcome, Reason},
+    error::{Error, ErrorKind, Hint, Outcome},
     feature::{ClusterLevel, Level},
     key::{PartitionId, Version},
 };
@@ -408,7 +408,7 @@ impl Partition {
 }
 
 fn stopping(id: PartitionId) -> Error {
-    Error::new(Reason::Stopping, format!("the replica of partition {id} on this node is stopping; ask another node"))
+    Error::new(ErrorKind::Stopping, format!("the replica of partition {id} on this node is stopping; ask another node"))
 }
 
 /// Turns an error of Raft into one for clients: whether the write was applied, and which node to ask.
@@ -420,14 +420,14 @@ fn explain_write_error(
     liveness: &Liveness,
 ) -> Error {
     let members = &status.voters;
-    let unknown = |message: String| Error::new(Reason::OutcomeUnknown, message).outcome(Outcome::Unknown);
+    let unknown = |message: String| Error::new(ErrorKind::OutcomeUnknown, message).outcome(Outcome::Unknown);
     match error {
         // A replica that has lost its quorum still names its last leader. So the quorum is checked first.
         WriteError::NotLeader { leader: Some(leader) } if !liveness.quorum_lost(members) => {
             // The status may be of a later election. With its term, the hint would overrule the news of the right leader.
             let term = if status.leader == Some(*leader) { status.term } else { proposed_in };
             let hint = Hint { partition: id, leader: Some(leader.node), term, map_version: 0 };
-            Error::new(Reason::NotLeader, format!("partition {id} is led by node {}", leader.node))
+            Error::new(ErrorKind::NotLeader, format!("partition {id} is led by node {}", leader.node))
                 .outcome(Outcome::NotApplied)
                 .hint(hint)
         }
@@ -436,11 +436,11 @@ fn explain_write_error(
         }
         WriteError::Overloaded => {
             metrics::counter!(telemetry::ADMISSION_REJECTED_TOTAL, "budget" => "proposed_bytes").increment(1);
-            Error::new(Reason::Overloaded, format!("too many bytes are proposed to partition {id}; slow down"))
+            Error::new(ErrorKind::Overloaded, format!("too many bytes are proposed to partition {id}; slow down"))
                 .outcome(Outcome::NotApplied)
         }
         WriteError::Stopped { proposed: false } => {
-            Error::new(Reason::Stopping, format!("the replica of partition {id} is stopping; ask another node"))
+            Error::new(ErrorKind::Stopping, format!("the replica of partition {id} is stopping; ask another node"))
                 .outcome(Outcome::NotApplied)
         }
         WriteError::Discarded => unknown(format!("partition {id} changed its leader while the write was under way")),

@@ -19,7 +19,7 @@ use crate::{
     machines::PartitionMachine,
 };
 use meridian_base::{
-    error::{Error, Outcome, Reason},
+    error::{Error, ErrorKind, Outcome},
     invariant,
 };
 use meridian_env as env;
@@ -123,7 +123,7 @@ impl WriteQueue {
         if state.waiting_writes + proposal.writes.len() > QUEUE_MAX {
             metrics::counter!(telemetry::ADMISSION_REJECTED_TOTAL, "budget" => "partition_queue").increment(1);
             let message = format!("{QUEUE_MAX} writes wait for partition {} already; slow down", self.group.id());
-            return Err(Error::new(Reason::Overloaded, message).outcome(Outcome::NotApplied));
+            return Err(Error::new(ErrorKind::Overloaded, message).outcome(Outcome::NotApplied));
         }
         if !state.is_swept || proposal.deadline < soon {
             if !self.context.proposer.sweep_by(proposal.deadline.min(soon), (!state.is_swept).then(|| self.weak())) {
@@ -216,7 +216,7 @@ impl WriteQueue {
             self.group.id(),
             needed.as_secs_f64()
         );
-        Error::new(Reason::Overloaded, message).outcome(Outcome::NotApplied)
+        Error::new(ErrorKind::Overloaded, message).outcome(Outcome::NotApplied)
     }
 
     /// Takes entries out of those in flight.
@@ -415,7 +415,7 @@ impl Queue for WriteQueue {
                 let message = format!(
                     "partition {id} gave no answer before the deadline; retry with the same session and sequence"
                 );
-                late.answer(Err(Error::new(Reason::OutcomeUnknown, message).outcome(Outcome::Unknown)));
+                late.answer(Err(Error::new(ErrorKind::OutcomeUnknown, message).outcome(Outcome::Unknown)));
             }
             entry.proposals.iter().all(|(_, proposal)| proposal.answer.is_none())
         });
@@ -433,7 +433,7 @@ impl Queue for WriteQueue {
 fn expire(mut proposal: Proposal) {
     invariant!(!proposal.writes.is_empty(), "only writes that Raft has not got expire as not applied");
     let message = "the deadline passed while the write waited; it was not proposed";
-    proposal.answer(Err(Error::new(Reason::DeadlineExceeded, message).outcome(Outcome::NotApplied)));
+    proposal.answer(Err(Error::new(ErrorKind::DeadlineExceeded, message).outcome(Outcome::NotApplied)));
 }
 
 /// Groups waiting proposals into entries.

@@ -11,7 +11,7 @@
 
 use super::Partition;
 use meridian_base::{
-    error::{Error, Reason},
+    error::{Error, ErrorKind},
     plant::{Bug, planted},
 };
 use meridian_placement as placement;
@@ -50,7 +50,7 @@ impl Partition {
             return Ok(());
         }
         let refusal = |why: &str| {
-            Error::new(Reason::TooStale, format!("this replica of partition {} {why}; ask another replica", self.id))
+            Error::new(ErrorKind::TooStale, format!("this replica of partition {} {why}; ask another replica", self.id))
         };
 
         let began_empty = in_map.epoch.members == 0 && in_map.members.contains(&self.group.replica());

@@ -2,7 +2,7 @@
 
 use super::liveness::Liveness;
 use meridian_base::{
-    error::{Error, Outcome, Reason},
+    error::{Error, ErrorKind, Outcome},
     feature::Level,
     key::NodeId,
 };
@@ -67,7 +67,7 @@ impl KnownLevels {
             return Ok(());
         }
         let message = format!("feature level {level} is not possible yet; {}", reasons.join("; "));
-        let error = Error::new(Reason::VersionMismatch, message).outcome(Outcome::NotApplied);
+        let error = Error::new(ErrorKind::VersionMismatch, message).outcome(Outcome::NotApplied);
         let facts = [("older", older), ("out_of_contact", silent)].into_iter().filter(|(_, nodes)| !nodes.is_empty());
         Err(facts.fold(error, |error, (name, nodes)| error.with(name, nodes)))
     }
@@ -106,7 +106,7 @@ mod tests {
         let levels = levels(&[Some(2), Some(1), None, Some(1)]);
         assert_eq!(levels.require(Level::FIRST).unwrap_err().metadata, [("out_of_contact".into(), "n3".to_owned())]);
         let refused = levels.require(Level::SECOND).unwrap_err();
-        assert_eq!((refused.reason, refused.outcome), (Reason::VersionMismatch, Some(Outcome::NotApplied)));
+        assert_eq!((refused.kind(), refused.outcome), (ErrorKind::VersionMismatch, Some(Outcome::NotApplied)));
         let facts = [("older".into(), "n2, n4".to_owned()), ("out_of_contact".into(), "n3".to_owned())];
         assert_eq!(refused.metadata, facts);
     }

@@ -17,7 +17,7 @@ use super::{hearsay::Hearsay, watched::Watched};
 use crate::limits::full::Full;
 use bytes::Bytes;
 use meridian_base::{
-    error::{Error, Outcome, Reason},
+    error::{Error, ErrorKind, Outcome},
     key::{NodeId, PartitionId, Replica},
     plant::{Bug, planted},
 };
@@ -385,7 +385,7 @@ impl Liveness {
         let need = members.len() / 2 + 1;
         let mut error = if lost {
             Error::new(
-                Reason::NoQuorum,
+                ErrorKind::NoQuorum,
                 format!(
                     "partition {partition} needs {need} of its {} members and has too few in contact: {}; restart the \
                      missing nodes; EVENTUAL reads are still answered",
@@ -399,7 +399,7 @@ impl Liveness {
                 Some(_) => format!("the disk of {} hangs or has lost files", self.endpoint.me()),
                 None => "an election is under way".to_owned(),
             };
-            Error::new(Reason::LeaderUnknown, format!("partition {partition} has no leader at the moment; {why}"))
+            Error::new(ErrorKind::LeaderUnknown, format!("partition {partition} has no leader at the moment; {why}"))
                 .retry_after(100)
         };
         error = error.with("partition", partition.0).with("members", contacts.join(", "));

@@ -30,7 +30,7 @@ use crate::{
     machines::{NewChild, PartitionMachine},
 };
 use meridian_base::{
-    error::{Error, Outcome, Reason},
+    error::{Error, ErrorKind, Outcome},
     key::{NodeId, Replica, ReplicaId},
     points::{self, Point},
 };
@@ -113,7 +113,7 @@ fn begin_empty(node: &Node, partition: &placement::Partition, host: NodeId) -> B
 async fn start(node: &Node, command: &Command, deadline: Instant) -> Result<(), Error> {
     match node.driver().execute(command, deadline).await? {
         placement::Reply::Recovering { .. } => Ok(()),
-        other => Err(Error::new(Reason::Internal, format!("the placement driver answered {other:?}"))),
+        other => Err(Error::new(ErrorKind::Internal, format!("the placement driver answered {other:?}"))),
     }
 }
 
@@ -148,7 +148,7 @@ async fn until_led(
                  partition why {id}` shows the leader once there is one",
                 part.node
             );
-            Error::new(Reason::DeadlineExceeded, message).outcome(Outcome::Unknown)
+            Error::new(ErrorKind::DeadlineExceeded, message).outcome(Outcome::Unknown)
         })?;
     }
 }

@@ -28,7 +28,7 @@ use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use futures_util::future::BoxFuture;
 use meridian_base::{
     effort,
-    error::{Error, Outcome, Reason},
+    error::{Error, ErrorKind, Outcome},
     feature::Level,
     key::{DRIVER, NodeId, PartitionId, position},
     points::{self, Point},
@@ -232,7 +232,7 @@ async fn run_planned(node: &Node, split: &SplitProposal) {
             format!("done: the upper half is {child}")
         }
         Err(error) => {
-            if error.reason == Reason::InvalidField {
+            if error.kind() == ErrorKind::InvalidField {
                 state.splits.split_useless(id, split.by, now_ms);
             }
             format!("not done: {}", error.message)
@@ -273,10 +273,10 @@ pub fn split_partition(
             match node.driver().execute(&Command::StartSplit { partition: id, bounds, at }, deadline).await {
                 Ok(placement::Reply::Splitting { child }) => break child,
                 Ok(other) => {
-                    return Err(Error::new(Reason::Internal, format!("the placement driver answered {other:?}")));
+                    return Err(Error::new(ErrorKind::Internal, format!("the placement driver answered {other:?}")));
                 }
                 // The partition is changing in another way, or this node's map is old. The next map may allow the split.
-                Err(error) if error.reason == Reason::WrongPartition => {
+                Err(error) if error.kind() == ErrorKind::WrongPartition => {
                     timeout_at(deadline, node.routing.changed_since(seen)).await.map_err(|_elapsed| error)?;
                 }
                 Err(error) => return Err(error),
@@ -297,7 +297,7 @@ pub fn split_partition(
             }
             timeout_at(deadline, node.routing.changed_since(seen)).await.map_err(|_elapsed| {
                 let message = format!("partition {id} was not split before the deadline; the split continues");
-                Error::new(Reason::DeadlineExceeded, message).outcome(Outcome::Unknown)
+                Error::new(ErrorKind::DeadlineExceeded, message).outcome(Outcome::Unknown)
             })?;
         }
     })
@@ -367,7 +367,7 @@ async fn ask_split_point(
                 if kind == SPLIT_LATER {
                     // The planner proposes a split for work again if it is still needed.
                     if by == SplitBy::Work || Instant::now() + 2 * ASK_AGAIN_AFTER >= deadline {
-                        let error = Error::new(Reason::DeadlineExceeded, format!("partition {id}: {why}"));
+                        let error = Error::new(ErrorKind::DeadlineExceeded, format!("partition {id}: {why}"));
                         return Err(error.outcome(Outcome::NotApplied));
                     }
                     sleep(ASK_AGAIN_AFTER).await;

@@ -8,7 +8,7 @@ use super::{
 use crate::{Node, health, verify::before_stop::SAVE_FROM_MEMORY};
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use meridian_base::{
-    error::{Error, Outcome, Reason},
+    error::{Error, ErrorKind, Outcome},
     key::{NodeId, PartitionId, Span},
     plant::{Bug, planted},
 };
@@ -131,7 +131,7 @@ pub async fn survey_partition(node: &Node, id: PartitionId, from: Option<NodeId>
             driver.len(),
             driver.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
         );
-        return Err(Error::new(Reason::NoQuorum, message).outcome(Outcome::NotApplied));
+        return Err(Error::new(ErrorKind::NoQuorum, message).outcome(Outcome::NotApplied));
     }
 
     let (choice, sources) = choose(node, &map, (&partition, settling.is_empty()), &replies, from).await?;

@@ -9,7 +9,7 @@ use crate::{
     },
 };
 use meridian_base::{
-    error::{Error, Reason},
+    error::{Error, ErrorKind},
     feature::ClusterLevel,
     key::{DRIVER, KeyspaceId, NodeId, PartitionId, ReplicaId, Span},
 };
@@ -70,7 +70,7 @@ struct Wanted {
 impl Directory {
     pub(super) async fn read(dir: &DataDir) -> Result<Self, Error> {
         let path = dir.path().display().to_string();
-        let identity = dir.identity().map_err(|error| Error::new(Reason::Corrupt, error.to_string()))?;
+        let identity = dir.identity().map_err(|error| Error::new(ErrorKind::Corrupt, error.to_string()))?;
         let Some(node) = identity.and_then(|identity| identity.node) else {
             return Err(Error::field(
                 "data",
@@ -93,7 +93,7 @@ impl Directory {
         this.read_driver().await;
         if let (0, Err(why)) = (this.map.version(), &saved) {
             let message = format!("{}: map.bin cannot be read ({why}), and the log has no map either", this.path);
-            return Err(Error::new(Reason::Corrupt, message));
+            return Err(Error::new(ErrorKind::Corrupt, message));
         }
         // A replica that only the newer map has taken from this node is still there.
         let mut wanted = this.wanted(&this.map, node);

@@ -12,7 +12,7 @@ use crate::{
     machines::{DriverMachine, NewChildren, PartitionMachine},
 };
 use meridian_base::{
-    error::{Error, Outcome, Reason},
+    error::{Error, ErrorKind, Outcome},
     feature::ClusterLevel,
     key::{DRIVER, NodeId, PartitionId, ReplicaId},
 };
@@ -37,7 +37,7 @@ pub async fn continue_alone(
 ) -> Result<(), Error> {
     let failed = |why: String| {
         let message = format!("the cluster was not recovered, and nothing was changed: {why}");
-        Error::new(Reason::Corrupt, message).outcome(Outcome::NotApplied)
+        Error::new(ErrorKind::Corrupt, message).outcome(Outcome::NotApplied)
     };
     let Stopped { map, mut pieces, gaps, losses, beyond, read, .. } = stopped;
     pieces.extend(gaps.into_iter().map(|(keyspace, span)| {
@@ -67,7 +67,7 @@ pub async fn continue_alone(
     }
     // After an error the file may be the new one all the same, so the new replicas stay.
     data.save_map(&map.encode())
-        .map_err(|error| Error::new(Reason::Corrupt, error.to_string()).outcome(Outcome::Unknown))?;
+        .map_err(|error| Error::new(ErrorKind::Corrupt, error.to_string()).outcome(Outcome::Unknown))?;
     destroy(storage, read).await;
     Ok(())
 }

@@ -12,7 +12,7 @@ use crate::{
     Node, Partition,
     machines::hold_users::{LINGER, SeenHold, UNKNOWN_OWNER},
 };
-use meridian_base::error::{Error, Reason};
+use meridian_base::error::{Error, ErrorKind};
 use meridian_env as env;
 use meridian_kv as kv;
 use std::{sync::Arc, time::Duration};
@@ -52,7 +52,7 @@ pub async fn hold(node: &Node, partition: &Partition, owner: Option<u64>, deadli
     }
 
     let late =
-        |_| Error::new(Reason::DeadlineExceeded, "the deadline passed before the partition began to keep a history");
+        |_| Error::new(ErrorKind::DeadlineExceeded, "the deadline passed before the partition began to keep a history");
     let _writing = timeout_at(deadline, partition.hold_use.writing.lock()).await.map_err(late)?;
     if look().is_held {
         return Ok(());
@@ -76,7 +76,7 @@ fn check_leader(node: &Node, partition: &Partition) -> Result<(), Error> {
         return Ok(());
     }
     let message = format!("only the leader of partition {} keeps a history for a read", partition.id);
-    Err(Error::new(Reason::NotLeader, message).hint(node.hint(partition.id)))
+    Err(Error::new(ErrorKind::NotLeader, message).hint(node.hint(partition.id)))
 }
 
 /// Ends the holds without users in the partitions that this node leads.

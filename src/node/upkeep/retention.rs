@@ -19,7 +19,7 @@ use super::census::{Census, SLEEPERS_EVERY};
 use crate::{Node, Partition, clock::hlc::AHEAD_MS_MAX, machines::PartitionMachine};
 use futures_util::future::BoxFuture;
 use meridian_base::{
-    error::{Error, Reason},
+    error::{Error, ErrorKind},
     key::{VERSION_COUNTER_BITS, Version},
     plant::{Bug, planted},
 };
@@ -59,7 +59,7 @@ pub async fn hold(node: &Node, partition: &Partition, deadline: Instant) -> Resu
         return Ok(());
     }
     let late =
-        || Error::new(Reason::DeadlineExceeded, "the deadline passed before the partition began to keep a history");
+        || Error::new(ErrorKind::DeadlineExceeded, "the deadline passed before the partition began to keep a history");
     let _writing = timeout_at(deadline, partition.hold_use.writing.lock()).await.map_err(|_elapsed| late())?;
     if is_held(partition) {
         return Ok(());
@@ -85,10 +85,10 @@ pub async fn close(node: &Node, partition: &Partition, until: Version, deadline:
     if ahead_ms > AHEAD_MS_MAX && until_ms > node.conditions.latest_partition_ms() {
         let message = format!("the time of the read lies {ahead_ms} ms in the future, by the clock of {}", node.id());
         return Err(
-            Error::new(Reason::TooStale, message).with("next", "choose an earlier time, or set the clocks right")
+            Error::new(ErrorKind::TooStale, message).with("next", "choose an earlier time, or set the clocks right")
         );
     }
-    let late = |_| Error::new(Reason::DeadlineExceeded, "the deadline passed before the partition reached the time");
+    let late = |_| Error::new(ErrorKind::DeadlineExceeded, "the deadline passed before the partition reached the time");
     let _writing = timeout_at(deadline, partition.hold_use.writing.lock()).await.map_err(late)?;
     if is_closed() { Ok(()) } else { write(partition, kv::Op::Close { until }, deadline).await }
 }

@@ -6,7 +6,7 @@ use super::{
 };
 use crate::{damage::incidents::Place, parts::Node};
 use futures_util::future::BoxFuture;
-use meridian_base::error::{Error, Outcome, Reason};
+use meridian_base::error::{Error, ErrorKind, Outcome};
 use meridian_env as env;
 use std::{sync::Arc, time::Duration};
 use tokio::time::{Instant, timeout_at};
@@ -31,7 +31,7 @@ pub fn check_has_files(node: &Node) -> Result<(), Error> {
 }
 
 fn refusal(fault: String) -> Error {
-    Error::new(Reason::Corrupt, format!("{fault}. {SAVE_FROM_MEMORY}")).outcome(Outcome::NotApplied)
+    Error::new(ErrorKind::Corrupt, format!("{fault}. {SAVE_FROM_MEMORY}")).outcome(Outcome::NotApplied)
 }
 
 /// Reads all files of a node that is about to stop, and repairs them. Its memory may have the last copy of its rows.

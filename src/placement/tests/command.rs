@@ -1,7 +1,7 @@
 use super::*;
 use crate::access::{Grant, Right, Token, User};
 use crate::codec::hex;
-use meridian_base::error::{Error, Outcome, Reason};
+use meridian_base::error::{Error, ErrorKind, Outcome};
 use meridian_base::key::{KeyspaceId, PartitionId};
 
 fn process() -> RegisterNode {
@@ -131,31 +131,31 @@ fn commands_that_the_first_release_cannot_read_have_another_format() {
     assert_eq!(newer.why, "only a newer release knows it");
 }
 
-fn refusals() -> Vec<(Refusal, Reason)> {
+fn refusals() -> Vec<(Refusal, ErrorKind)> {
     let partition = PartitionId(7);
     let why = || "why".to_owned();
     vec![
-        (Refusal::NotInitialized, Reason::NotInitialized),
-        (Refusal::ClusterMismatch { ours: why(), theirs: why() }, Reason::ClusterMismatch),
-        (Refusal::IdentityMismatch { uuid: why(), claimed: NodeId(1), known: why() }, Reason::IdentityMismatch),
-        (Refusal::AddressTaken { address: why(), node: NodeId(5) }, Reason::IdentityMismatch),
-        (Refusal::FieldInvalid { field: Field::SplitAt, why: why() }, Reason::InvalidField),
-        (Refusal::NameInvalid(why()), Reason::NameInvalid),
-        (Refusal::KeyspaceExists { name: why(), differs: why() }, Reason::KeyspaceExists),
-        (Refusal::LimitReached { what: why(), limit: 5 }, Reason::Overloaded),
-        (Refusal::PartitionUnknown(partition), Reason::WrongPartition),
-        (Refusal::ReportInvalid { partition, why: why() }, Reason::Internal),
-        (Refusal::StepOutdated { partition, why: why() }, Reason::WrongPartition),
-        (Refusal::NodeUnknown(NodeId(5)), Reason::NodeUnknown),
-        (Refusal::NodeRemoved(NodeId(5)), Reason::NodeRemoved),
+        (Refusal::NotInitialized, ErrorKind::NotInitialized),
+        (Refusal::ClusterMismatch { ours: why(), theirs: why() }, ErrorKind::ClusterMismatch),
+        (Refusal::IdentityMismatch { uuid: why(), claimed: NodeId(1), known: why() }, ErrorKind::IdentityMismatch),
+        (Refusal::AddressTaken { address: why(), node: NodeId(5) }, ErrorKind::IdentityMismatch),
+        (Refusal::FieldInvalid { field: Field::SplitAt, why: why() }, ErrorKind::InvalidField),
+        (Refusal::NameInvalid(why()), ErrorKind::NameInvalid),
+        (Refusal::KeyspaceExists { name: why(), differs: why() }, ErrorKind::KeyspaceExists),
+        (Refusal::LimitReached { what: why(), limit: 5 }, ErrorKind::Overloaded),
+        (Refusal::PartitionUnknown(partition), ErrorKind::WrongPartition),
+        (Refusal::ReportInvalid { partition, why: why() }, ErrorKind::Internal),
+        (Refusal::StepOutdated { partition, why: why() }, ErrorKind::WrongPartition),
+        (Refusal::NodeUnknown(NodeId(5)), ErrorKind::NodeUnknown),
+        (Refusal::NodeRemoved(NodeId(5)), ErrorKind::NodeRemoved),
         (
             Refusal::StandingRefused { node: NodeId(5), now: Standing::Active, asked: Standing::Leaving, why: why() },
-            Reason::NodeNeeded,
+            ErrorKind::NodeNeeded,
         ),
-        (Refusal::NoNodeForReplicas, Reason::NodeNeeded),
-        (Refusal::SplitImpossible { partition, at: why(), why: why() }, Reason::InvalidField),
-        (Refusal::MergeImpossible { left: partition, right: PartitionId(8), why: why() }, Reason::InvalidField),
-        (Refusal::RecoverImpossible { partition, why: why() }, Reason::InvalidField),
+        (Refusal::NoNodeForReplicas, ErrorKind::NodeNeeded),
+        (Refusal::SplitImpossible { partition, at: why(), why: why() }, ErrorKind::InvalidField),
+        (Refusal::MergeImpossible { left: partition, right: PartitionId(8), why: why() }, ErrorKind::InvalidField),
+        (Refusal::RecoverImpossible { partition, why: why() }, ErrorKind::InvalidField),
     ]
 }
 
@@ -222,9 +222,9 @@ fn answer_bytes_are_golden_and_come_back() {
 
 #[test]
 fn refusals_become_errors_that_did_not_happen() {
-    for (refusal, reason) in refusals() {
+    for (refusal, kind) in refusals() {
         let error = Error::from(refusal.clone());
-        assert_eq!((error.reason, error.outcome), (reason, Some(Outcome::NotApplied)), "{refusal:?}");
+        assert_eq!((error.kind(), error.outcome), (kind, Some(Outcome::NotApplied)), "{refusal:?}");
         assert_eq!(error.message, refusal.to_string());
     }
     let error = Error::from(Refusal::FieldInvalid { field: Field::SplitAt, why: "why".to_owned() });

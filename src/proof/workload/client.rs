@@ -18,7 +18,7 @@ use crate::{
     recorder::Recorder,
 };
 use bytes::Bytes;
-use meridian_base::error::{Error, Outcome, Reason};
+use meridian_base::error::{Error, ErrorKind, Outcome};
 use meridian_client::token::SessionToken;
 use meridian_proto::{
     op::{self, Answer},
@@ -311,7 +311,10 @@ impl Client {
             }
             Err(error) => {
                 // Partitions would refuse the next write of this session, too.
-                if matches!(error.reason, Reason::SessionExpired | Reason::SessionAhead | Reason::SequenceReused) {
+                if matches!(
+                    error.kind(),
+                    ErrorKind::SessionExpired | ErrorKind::SessionAhead | ErrorKind::SequenceReused
+                ) {
                     self.write_session = None;
                 }
                 let definite = !attempts.maybe_applied && error.outcome == Some(Outcome::NotApplied);
@@ -355,7 +358,9 @@ impl Client {
             let reply = self.gateways[gateway].execute(request.clone(), attempt_deadline).await;
             let drop_reply = can_retry && count <= DROPS_MAX && self.rng.random_bool(self.settings.drop_replies);
             let error = match reply {
-                Ok(_) if drop_reply => Error::new(Reason::Unreachable, "the reply was lost").outcome(Outcome::Unknown),
+                Ok(_) if drop_reply => {
+                    Error::new(ErrorKind::Unreachable, "the reply was lost").outcome(Outcome::Unknown)
+                }
                 Ok(result) => return Attempts { reply: Ok(result), maybe_applied, count, gateway },
                 Err(error) => error,
             };
@@ -444,11 +449,11 @@ fn uses_session(op: &Op) -> bool {
 }
 
 fn is_retryable(error: &Error) -> bool {
-    error.is_retryable() || error.reason == Reason::DeadlineExceeded
+    error.is_retryable() || matches!(error.kind(), ErrorKind::DeadlineExceeded | ErrorKind::TransactionConflict)
 }
 
 fn wrong_reply() -> Error {
-    Error::new(Reason::Internal, "the reply does not fit the request").outcome(Outcome::Unknown)
+    Error::new(ErrorKind::Internal, "the reply does not fit the request").outcome(Outcome::Unknown)
 }
 
 /// Fills in the event that ends a failed read. The failure is always definite, because a read changes nothing.

@@ -38,7 +38,7 @@ use bank::Bank;
 use bytes::Bytes;
 use client::Client;
 use leases::Leases;
-use meridian_base::error::{Error, Reason};
+use meridian_base::error::{Error, ErrorKind};
 use meridian_env as env;
 use registers::Registers;
 use rows::Rows;
@@ -410,7 +410,7 @@ pub async fn final_reads(
         match reader.await {
             Ok(read) => result = result.and(read),
             Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
-            Err(_) => return Err(Error::new(Reason::Stopping, "the final reads were ended")),
+            Err(_) => return Err(Error::new(ErrorKind::Stopping, "the final reads were ended")),
         }
     }
     result
@@ -460,7 +460,7 @@ async fn retry_until_ok(client: &mut Client, op: &Op, gateway: Option<usize>, un
             let via = event.node.map_or_else(String::new, |node| format!(" through {node}"));
             let why = event.error.map_or_else(String::new, |error| format!(": {}: {}", error.code, error.msg));
             let message = format!("{} of {what}{via} did not succeed in time{why}", event.f);
-            return Err(Error::new(Reason::DeadlineExceeded, message));
+            return Err(Error::new(ErrorKind::DeadlineExceeded, message));
         }
         client.pause().await;
     }

@@ -9,7 +9,7 @@ use crate::{gateway::Gateway, operation};
 use futures_util::future::BoxFuture;
 use meridian_backup::{BackupError, Cluster, CreateOptions, Progress, Rows, Shape, Target, Timeline};
 use meridian_base::{
-    error::{Error, Reason},
+    error::{Error, ErrorKind},
     key::Span,
 };
 use meridian_proto::{
@@ -80,7 +80,8 @@ impl Past {
         let made = async {
             let made =
                 timeout(patience, meridian_backup::create(through, &self.target, &options, &Progress::default())).await;
-            let id = made.map_err(|_| Error::new(Reason::DeadlineExceeded, "the backup was interrupted"))??.summary.id;
+            let id =
+                made.map_err(|_| Error::new(ErrorKind::DeadlineExceeded, "the backup was interrupted"))??.summary.id;
             let timeline = Timeline::read(&self.target).await?;
             let manifest = timeline.series.open(&self.target, &id, None).await?;
             let (mut reader, mut rows) =
@@ -93,8 +94,8 @@ impl Past {
         };
         made.await.map_err(|error| match error {
             BackupError::Cluster(error) => error,
-            BackupError::Store(why) => Error::new(Reason::Unreachable, why),
-            other => Error::new(Reason::Corrupt, other.to_string()),
+            BackupError::Store(why) => Error::new(ErrorKind::Unreachable, why),
+            other => Error::new(ErrorKind::Corrupt, other.to_string()),
         })
     }
 }

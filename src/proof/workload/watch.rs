@@ -11,7 +11,7 @@ use crate::{
     operation::Op,
     recorder::Recorder,
 };
-use meridian_base::error::{Error, ErrorKind, Reason};
+use meridian_base::error::{Error, ErrorKind};
 use parking_lot::Mutex;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -106,7 +106,7 @@ pub(super) async fn finish(
             Some(token) => drop(tokens.insert(session, token)),
             None if Instant::now() >= until => {
                 let why = event.error.map(|error| error.msg).unwrap_or_default();
-                return Err(Error::new(Reason::DeadlineExceeded, format!("no watch could begin: {why}")));
+                return Err(Error::new(ErrorKind::DeadlineExceeded, format!("no watch could begin: {why}")));
             }
             None => writer.pause().await,
         }
@@ -136,7 +136,7 @@ pub(super) async fn finish(
             if Instant::now() >= until && !missing.is_empty() {
                 let keys: Vec<&str> = missing.keys().map(String::as_str).collect();
                 let message = format!("the watcher {session} has not seen the last writes of {}", keys.join(", "));
-                return Err(Error::new(Reason::DeadlineExceeded, message));
+                return Err(Error::new(ErrorKind::DeadlineExceeded, message));
             }
         }
     }

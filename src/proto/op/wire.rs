@@ -20,7 +20,7 @@ use crate::{
     v1::{self, reply, request},
 };
 use bytes::{Buf, BufMut, Bytes};
-use meridian_base::error::{Error, Reason};
+use meridian_base::error::{Error, ErrorKind};
 use prost::{
     DecodeError, Message,
     encoding::{DecodeContext, WireType, message, uint32, uint64},
@@ -44,7 +44,7 @@ pub fn is_unknown(op: &Op, error: &Error) -> bool {
         Op::Verify(_) => "keys",
         _ => "op",
     };
-    error.reason == Reason::InvalidField && error.field == missing
+    error.kind() == ErrorKind::InvalidField && error.field == missing
 }
 
 /// Gives a batch the keyspace that all its items name.

@@ -7,7 +7,7 @@
 
 use crate::{Process, StartError};
 use futures_util::future::join_all;
-use meridian_base::error::{Error, Reason};
+use meridian_base::error::{Error, ErrorKind};
 use meridian_env::Clock;
 use meridian_node::{
     Node,
@@ -71,7 +71,7 @@ impl Process {
         }
         let changed = match node.driver().execute(&Command::RequireTls, deadline).await? {
             Reply::Reported { changed } => changed,
-            other => return Err(Error::new(Reason::Internal, format!("the placement driver answered {other:?}"))),
+            other => return Err(Error::new(ErrorKind::Internal, format!("the placement driver answered {other:?}"))),
         };
         map_where(node, deadline, Map::requires_tls).await;
         if changed {

@@ -55,5 +55,5 @@ pub(super) fn rights_of_certificate(users: &Users, name: &str) -> Rights {
 }
 
 fn no_user(name: &str) -> Error {
-    Error::of_kind(ErrorKind::PermissionDenied, format!("there is no user {name:?}"))
+    Error::new(ErrorKind::PermissionDenied, format!("there is no user {name:?}"))
 }

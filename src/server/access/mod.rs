@@ -38,7 +38,7 @@ use super::{
     respond,
 };
 use meridian_base::{
-    error::{Error, ErrorKind, Outcome, Reason},
+    error::{Error, ErrorKind, Outcome},
     key::{PartitionId, Span},
 };
 use meridian_client::{query, user_token};
@@ -336,7 +336,7 @@ impl Process {
             (Some(Need::User), Rights::Of(_)) => Ok(()),
             _ => {
                 let message = format!("{path} is not a call of the web console, which only reads");
-                Err(self.refuse(sender, Error::of_kind(ErrorKind::PermissionDenied, message), false))
+                Err(self.refuse(sender, Error::new(ErrorKind::PermissionDenied, message), false))
             }
         }
     }
@@ -475,7 +475,7 @@ impl Process {
             (Rights::Everything, Rights::Everything) => Ok(()),
             (Rights::Of(then), Rights::Of(now)) if *then == now => Ok(()),
             (_, Rights::Refused(error)) => Err(self.refuse(sender, *error, false)),
-            _ => Err(Error::new(Reason::Unreachable, "the rights of this user have changed: connect again")),
+            _ => Err(Error::new(ErrorKind::Unreachable, "the rights of this user have changed: connect again")),
         }
     }
 
@@ -560,18 +560,18 @@ fn denied(account: &Account, what: &str) -> Error {
         more => has.push(format!("and {more} more")),
     }
     let message = format!("the request {what}; the user {} may: {}", account.name, has.join("; "));
-    Error::of_kind(ErrorKind::PermissionDenied, message).with("user", &account.name)
+    Error::new(ErrorKind::PermissionDenied, message).with("user", &account.name)
 }
 
 fn needs_token() -> Error {
     let message = "this cluster needs a token: name its file in MERIDIAN_TOKEN_FILE (in programs: token_file), or send it in the header `authorization`";
-    Error::of_kind(ErrorKind::Unauthenticated, message)
+    Error::new(ErrorKind::Unauthenticated, message)
 }
 
 fn damaged_token() -> Error {
     let message =
         "the header `authorization` has no token: it must be `Bearer mrd1.ID.SECRET`, so copy the whole token again";
-    Error::of_kind(ErrorKind::Unauthenticated, message)
+    Error::new(ErrorKind::Unauthenticated, message)
 }
 
 fn invalid_token(fault: TokenFault) -> Error {
@@ -579,13 +579,13 @@ fn invalid_token(fault: TokenFault) -> Error {
         TokenFault::Unknown => "the token is wrong or was revoked: `meridian user token NAME` makes another",
         TokenFault::Expired => "the token has expired: `meridian user token NAME` makes another",
     };
-    Error::of_kind(ErrorKind::Unauthenticated, message)
+    Error::new(ErrorKind::Unauthenticated, message)
 }
 
 fn needs_certificate(path: &str) -> Error {
     let method = path.rsplit('/').next().unwrap_or_default();
     let message = format!("{method} needs a node certificate: name its folder with --tls");
-    Error::of_kind(ErrorKind::PermissionDenied, message)
+    Error::new(ErrorKind::PermissionDenied, message)
 }
 
 #[cfg(test)]

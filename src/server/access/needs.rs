@@ -5,7 +5,7 @@
 use crate::port::kv_methods::Method;
 use bytes::Bytes;
 use hyper::header::{CONTENT_TYPE, HeaderValue};
-use meridian_base::error::{Error, Reason};
+use meridian_base::error::{Error, ErrorKind};
 use meridian_proto::status_of;
 use tonic::{Code, Status};
 
@@ -62,7 +62,7 @@ pub(crate) fn unknown_method(head: &http::request::Parts) -> Option<Status> {
         return None;
     }
     let message = format!("this node has no method {path}; it runs release {}", meridian_base::version::of_build());
-    let status = status_of(&Error::new(Reason::VersionMismatch, message));
+    let status = status_of(&Error::new(ErrorKind::VersionMismatch, message));
     // Other libraries know the cause only by this code.
     Some(Status::with_details(Code::Unimplemented, status.message(), Bytes::copy_from_slice(status.details())))
 }
@@ -139,7 +139,7 @@ mod tests {
         for path in ["/meridian.v1.Kv/GetNewer", "/meridian.v2.Kv/Get", "/"] {
             let status = call(path, "application/grpc+proto").unwrap();
             assert_eq!(status.code(), Code::Unimplemented, "{path}");
-            assert_eq!(error_of(&status).reason, Reason::VersionMismatch, "the client library does not repeat it");
+            assert_eq!(error_of(&status).kind(), ErrorKind::VersionMismatch, "the client library does not repeat it");
             assert!(call(path, "text/html").is_none(), "an HTTP client needs the status 404");
         }
         assert!(call("/meridian.v1.Kv/Get", "application/grpc").is_none());

@@ -12,7 +12,7 @@
 use super::{Sender, rights_on};
 use crate::{Process, Responder};
 use bytes::{Buf as _, Bytes};
-use meridian_base::error::{Error, Outcome, Reason};
+use meridian_base::error::{Error, ErrorKind, Outcome};
 use meridian_node::{Node, ResponseBudget};
 use meridian_proto::{
     batch::{self, Items},
@@ -115,8 +115,8 @@ impl Outlet<'_> {
             super::Rights::Refused(error) => self.process.refuse(self.sender, *error, false),
             now if now.include(&self.sender.rights) => return Ok(()),
             _ => {
-                let reason = if is_write { Reason::OutcomeUnknown } else { Reason::Unreachable };
-                Error::new(reason, "the rights of this user have changed since the request came: send it again")
+                let kind = if is_write { ErrorKind::OutcomeUnknown } else { ErrorKind::Unreachable };
+                Error::new(kind, "the rights of this user have changed since the request came: send it again")
             }
         };
         Err(Error { outcome: is_write.then_some(Outcome::Unknown), ..error })
@@ -124,7 +124,7 @@ impl Outlet<'_> {
 
     /// Counts a failure, and returns it. A redirection happens in a healthy cluster, too, and does not count.
     pub(crate) fn fail(self, error: Error) -> Error {
-        if !is_redirection(error.reason) {
+        if !is_redirection(error.kind()) {
             self.process.count_failure(error.kind().as_str());
         }
         error

@@ -52,7 +52,7 @@ pub(super) async fn report(
 ) -> Result<v1::ReportBackupReply, Error> {
     if !reads_everything(&node.routing().map(), sender) {
         let message = "only a user who may read every keyspace can report backups to the cluster";
-        return Err(Error::of_kind(ErrorKind::PermissionDenied, message));
+        return Err(Error::new(ErrorKind::PermissionDenied, message));
     }
     node.feature_level().require(Level::FIFTH, "a report of backups")?;
     check_word("target", &request.target)?;

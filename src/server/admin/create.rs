@@ -3,7 +3,7 @@
 use super::alter::zone_warnings;
 use crate::{effect::check_name_is_free, topology::keyspace_to_pb};
 use meridian_base::{
-    error::{Error, Reason},
+    error::{Error, ErrorKind},
     feature::Level,
     key::{KeyKind, KeyspaceId, Layout},
 };
@@ -31,7 +31,7 @@ pub(super) async fn create(
     check_name_is_free(node, &name, None, deadline).await?;
     let (keyspace, created, mut warnings) = match node.driver().execute(&command, deadline).await? {
         Reply::KeyspaceCreated { keyspace, created, warnings, .. } => (keyspace, created, warnings),
-        other => return Err(Error::new(Reason::Internal, format!("the placement driver answered {other:?}"))),
+        other => return Err(Error::new(ErrorKind::Internal, format!("the placement driver answered {other:?}"))),
     };
     // A quarter of the time is left to ask the other nodes.
     let now = Instant::now();

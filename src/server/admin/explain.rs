@@ -7,7 +7,7 @@ use crate::{
     topology::{keyspace_to_pb, partition_to_pb},
 };
 use meridian_base::{
-    error::{Error, Reason},
+    error::{Error, ErrorKind},
     key::{NodeId, PartitionId},
 };
 use meridian_node::{self as node, Node, ROW_BYTES, query_driver};
@@ -89,7 +89,7 @@ pub(crate) async fn partition(
     let map = node.routing().map();
     let partition = map.partition(id).ok_or_else(|| {
         let message = format!("there is no partition {id}; `meridian partition list --all` shows all");
-        Error::new(Reason::WrongPartition, message)
+        Error::new(ErrorKind::WrongPartition, message)
     })?;
     let reply = query_driver(node, &ExplainQuery { loads_of: vec![id], decisions_of: Some(id) }).await;
     let locks = commits::findings(node, id, shows_keys).await;

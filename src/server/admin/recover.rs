@@ -10,7 +10,7 @@ use super::{
 };
 use crate::{access::Sender, process::finished::PastChanges};
 use meridian_base::{
-    error::{Error, Reason},
+    error::{Error, ErrorKind},
     feature::Level,
     key::{NodeId, PartitionId, Span, printable},
 };
@@ -60,7 +60,7 @@ pub(crate) async fn partition(
     match recovery.await {
         Err(error) if request.accept_data_loss => {
             // The placement driver has a newer map than this node. It may show that the partition was recovered.
-            let news_until = if error.reason == Reason::WrongPartition { deadline } else { Instant::now() };
+            let news_until = if error.kind() == ErrorKind::WrongPartition { deadline } else { Instant::now() };
             done_before(node, changes, id, news_until, deadline).await.ok_or(error)
         }
         answer => answer,

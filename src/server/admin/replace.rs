@@ -9,7 +9,7 @@
 use crate::{Process, topology::standing_to_pb};
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use meridian_base::{
-    error::{Error, Outcome, Reason},
+    error::{Error, ErrorKind, Outcome},
     key::{DRIVER, NodeId},
 };
 use meridian_node::{Node, is_starting};
@@ -121,7 +121,7 @@ impl Process {
                      node has; to replace {id}, stop its process, or run `meridian node decommission {id}` to move its \
                      replicas away first"
                 );
-                return Err(Error::new(Reason::NodeNeeded, message).with("node", id).outcome(Outcome::NotApplied));
+                return Err(Error::new(ErrorKind::NodeNeeded, message).with("node", id).outcome(Outcome::NotApplied));
             }
             sleep(LOOK_EVERY).await;
         }
@@ -132,7 +132,7 @@ impl Process {
         let there = self.identify(&known.address).await;
         if is_starting(node, known.id) || there.is_ok_and(|process| process.uuid == known.uuid) {
             let message = format!("{} is being started at {} and has its data", known.id, known.address);
-            return Err(Error::new(Reason::NodeNeeded, message).with("node", known.id).outcome(Outcome::NotApplied));
+            return Err(Error::new(ErrorKind::NodeNeeded, message).with("node", known.id).outcome(Outcome::NotApplied));
         }
         Ok(())
     }
@@ -216,5 +216,5 @@ fn needed(id: NodeId, blockers: &[v1::NodeBlocker]) -> Error {
     let lines: Vec<String> =
         blockers.iter().map(|blocker| format!("{}: {}", name(blocker.partition), blocker.why)).collect();
     let message = format!("{id} may have the only copy of acknowledged data: {}", lines.join("; "));
-    Error::new(Reason::NodeNeeded, message).with("node", id).outcome(Outcome::NotApplied)
+    Error::new(ErrorKind::NodeNeeded, message).with("node", id).outcome(Outcome::NotApplied)
 }

@@ -2,7 +2,7 @@
 
 use crate::{Process, topology::standing_to_pb};
 use meridian_base::{
-    error::{Error, Outcome, Reason},
+    error::{Error, ErrorKind, Outcome},
     key::{NodeId, reasons},
 };
 use meridian_node::{Node, map_where, node_facts, version_after_commands};
@@ -76,7 +76,7 @@ impl Process {
                 let (_, found) = assessed(&node, id, asked)?;
                 Ok(v1::SetNodeStandingReply { changed, ..standing_reply(standing, &found, version) })
             }
-            other => Err(Error::new(Reason::Internal, format!("the placement driver answered {other:?}"))),
+            other => Err(Error::new(ErrorKind::Internal, format!("the placement driver answered {other:?}"))),
         }
     }
 }
@@ -134,7 +134,7 @@ fn blockers(blockers: &[Blocker]) -> Vec<v1::NodeBlocker> {
 fn needed(node: NodeId, asked: Standing, refused: &[Blocker]) -> Error {
     let what = if asked == Standing::Draining { "be drained" } else { "leave" };
     let reasons = reasons(refused.iter().map(|blocker| (blocker.partition, blocker.why.as_str())));
-    Error::new(Reason::NodeNeeded, format!("{node} cannot {what}: {}", reasons.join("; ")))
+    Error::new(ErrorKind::NodeNeeded, format!("{node} cannot {what}: {}", reasons.join("; ")))
         .with("node", node)
         .outcome(Outcome::NotApplied)
 }

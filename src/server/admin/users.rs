@@ -6,7 +6,7 @@
 use crate::{Process, effect::everywhere};
 use futures_util::future::join_all;
 use meridian_base::{
-    error::{Error, Outcome, Reason},
+    error::{Error, ErrorKind, Outcome},
     feature::Level,
 };
 use meridian_node::{Node, map_where};
@@ -80,7 +80,7 @@ async fn keep_root_at_its_store(node: &Node, change: &mut SetUser) -> Result<(),
     if change.was > 0 && has_root(user) {
         let caught_up = timeout(CATCH_UP_MAX, node.routing().newer_than(change.was - 1)).await;
         let behind = "this node does not have that version of the user yet: send the request again";
-        caught_up.map_err(|_late| Error::new(Reason::Unreachable, behind).outcome(Outcome::NotApplied))?;
+        caught_up.map_err(|_late| Error::new(ErrorKind::Unreachable, behind).outcome(Outcome::NotApplied))?;
     }
     let map = node.routing().map();
     let before = map.users().account(&change.name).map(|account| &account.user);
@@ -120,7 +120,7 @@ async fn execute(
 ) -> Result<v1::SetUserReply, Error> {
     let changed = match node.driver().execute(command, deadline).await? {
         Reply::Reported { changed } => changed,
-        other => return Err(Error::new(Reason::Internal, format!("the placement driver answered {other:?}"))),
+        other => return Err(Error::new(ErrorKind::Internal, format!("the placement driver answered {other:?}"))),
     };
     // Somebody else may have removed the record since. Then the map never has this one.
     map_where(node, deadline, is_in).await;

@@ -13,7 +13,7 @@ use crate::{admin::standing, rows::kv::KvService};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use meridian_base::{
-    error::{Error, ErrorKind, Reason},
+    error::{Error, ErrorKind},
     key::{KeyKind, Layout, NodeId, PartitionId, VERSION_COUNTER_BITS},
 };
 use meridian_client::{holder_of, query};
@@ -68,12 +68,14 @@ pub(super) async fn answer(
     if let Some(switches) = process.switches.get().filter(|_| name == "Switch") {
         let address = arguments["address"].as_str().unwrap_or_default().to_owned();
         let sent = switches.try_send(Switch { address, runs: arguments["runs"] == true });
-        return sent.map(|()| json!({})).map_err(|_| Error::new(Reason::Overloaded, "another node is being restarted"));
+        return sent
+            .map(|()| json!({}))
+            .map_err(|_| Error::new(ErrorKind::Overloaded, "another node is being restarted"));
     }
     let Some((_, path)) = CALLS.iter().find(|(known, _)| *known == name) else {
         let known = CALLS.map(|(known, _)| known).join(", ");
         let message = format!("the console only reads, and has no call {name:?}; it has {known}");
-        return Err(Error::of_kind(ErrorKind::PermissionDenied, message));
+        return Err(Error::new(ErrorKind::PermissionDenied, message));
     };
     process.check_reader(sender, path)?;
     let asked = Asked { process, sender, arguments };
@@ -271,7 +273,7 @@ impl Asked<'_> {
 }
 
 fn unexpected() -> Error {
-    Error::new(Reason::Internal, "the answer is not of the kind that was asked for")
+    Error::new(ErrorKind::Internal, "the answer is not of the kind that was asked for")
 }
 
 fn reply<T>(answer: Result<Response<T>, Status>) -> Result<T, Error> {

@@ -106,7 +106,7 @@ async fn authenticate(
     }
     call.process
         .audit
-        .refusal(sender.who(), &Error::of_kind(ErrorKind::Unauthenticated, "a wrong password at etcd's port"));
+        .refusal(sender.who(), &Error::new(ErrorKind::Unauthenticated, "a wrong password at etcd's port"));
     Err(Fault::AUTH_FAILED)
 }
 
@@ -131,7 +131,7 @@ async fn change(call: &Admitted, users: &Users, message: Bytes, is_store_root: b
         let scope = Scope::of(&map, store);
         // The command names the version of the record that is checked here.
         if is_store_root && let Err(fault) = scope.check_root_may(method, &name) {
-            let refusal = Error::of_kind(ErrorKind::PermissionDenied, format!("{} {name:?}: {fault}", method.label()));
+            let refusal = Error::new(ErrorKind::PermissionDenied, format!("{} {name:?}: {fault}", method.label()));
             call.process.audit.refusal(call.sender.who(), &refusal);
             return Err(fault);
         }

@@ -9,7 +9,7 @@
 use super::join::{ASKED_AT_ONCE, is_final, owner_of_address};
 use crate::Process;
 use futures_util::future::join_all;
-use meridian_base::error::{Error, Reason};
+use meridian_base::error::{Error, ErrorKind};
 use meridian_node::{Node, apply_map, identity::Identity};
 use meridian_placement::{Command, Map};
 use std::{collections::BTreeSet, time::Duration};
@@ -81,8 +81,8 @@ impl Process {
                 }
                 return Ok(true);
             }
-            Err(error) if error.reason == Reason::ClusterMismatch => self.report_stranger(address, &error),
-            Err(error) if error.reason == Reason::NodeNeeded => self.warn_of("address", &error.message),
+            Err(error) if error.kind() == ErrorKind::ClusterMismatch => self.report_stranger(address, &error),
+            Err(error) if error.kind() == ErrorKind::NodeNeeded => self.warn_of("address", &error.message),
             Err(error) => self.go_on_after(error)?,
         }
         Ok(false)

@@ -100,7 +100,7 @@ impl Candidate<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use meridian_base::error::Reason;
+    use meridian_base::error::ErrorKind;
     use parking_lot::Mutex;
     use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
     use tokio::time::{sleep, sleep_until};
@@ -156,7 +156,7 @@ mod tests {
 
     impl Peers for World {
         async fn ask_to_reserve(&self, address: &str, request: ReserveRequest) -> Result<ReserveReply, Error> {
-            let lost = || Error::new(Reason::Unreachable, format!("{address}: no answer"));
+            let lost = || Error::new(ErrorKind::Unreachable, format!("{address}: no answer"));
             sleep(Duration::from_millis(self.draw(50))).await;
             let process = &self.processes[address];
             if process.up > Instant::now() || self.draw(20) == 0 {

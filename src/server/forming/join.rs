@@ -17,7 +17,7 @@ use crate::{
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use hyper_util::rt::TokioIo;
 use meridian_base::{
-    error::{Error, Reason},
+    error::{Error, ErrorKind},
     feature::Level,
     key::NodeId,
 };
@@ -146,7 +146,7 @@ impl Process {
         let found = node.found(cluster_id, register, request.replicas, level, is_secure, deadline);
         self.scope.run(found).await?;
         timeout(CREATE_DEADLINE, node.map_at_least(1)).await.map_err(|_| {
-            Error::new(Reason::Internal, "the cluster was formed, but its map has not come back; ask for its status")
+            Error::new(ErrorKind::Internal, "the cluster was formed, but its map has not come back; ask for its status")
         })?;
         self.security.set_requires_tls(is_secure);
         Ok(())
@@ -158,7 +158,7 @@ impl Process {
         work: impl Future<Output = Result<T, Error>> + Send + 'static,
     ) -> Result<T, Error> {
         let task = self.scope.enter(|| env::spawn(work));
-        task.await.unwrap_or_else(|_aborted| Err(Error::new(Reason::Stopping, "this node is stopping")))
+        task.await.unwrap_or_else(|_aborted| Err(Error::new(ErrorKind::Stopping, "this node is stopping")))
     }
 
     /// Addresses of processes that may belong to a cluster.
@@ -200,7 +200,7 @@ impl Process {
                     return Ok(true);
                 }
                 // The process was a node before, and has no rows yet. Its own cluster may still answer.
-                Err(error) if error.reason == Reason::ClusterMismatch => {
+                Err(error) if error.kind() == ErrorKind::ClusterMismatch => {
                     let message =
                         format!("{}; it has no rows yet, so it can join with a new data directory", error.message);
                     other_cluster = Some(Error { message: message.into(), ..error });
@@ -227,11 +227,11 @@ impl Process {
     async fn ask_all(&self, name: &str, request: &pb::JoinRequest) -> Result<pb::JoinReply, Error> {
         let ask = |peer: String| async move { self.ask(&peer, request.clone()).await };
         Race::new(self.peers_at(name).await, ask).first().await.map_err(|errors| {
-            let weight = |error: &Error| match error.reason {
-                Reason::ClusterMismatch => 2,
+            let weight = |error: &Error| match error.kind() {
+                ErrorKind::ClusterMismatch => 2,
                 _ if is_final(error) || is_about_tls(error) => 3,
-                Reason::Unreachable => 0,
-                Reason::NotInitialized => 1,
+                ErrorKind::Unreachable => 0,
+                ErrorKind::NotInitialized => 1,
                 _ => 2,
             };
             errors.into_iter().max_by_key(weight).unwrap_or_else(|| self.waiting.explain())
@@ -253,7 +253,7 @@ impl Process {
         *identity = next;
         self.forming.set_cluster(&reply.cluster_id);
         let ran = self.run(reply.cluster_id, NodeId(reply.node), map, None).await;
-        ran.map_err(|error| Error::new(Reason::Internal, error.to_string()))?;
+        ran.map_err(|error| Error::new(ErrorKind::Internal, error.to_string()))?;
         tracing::info!(node = reply.node, %via, "joined the cluster");
         Ok(())
     }
@@ -276,7 +276,7 @@ impl Process {
     /// Connects to the process at an address.
     pub(crate) async fn channel(&self, address: &str) -> Result<Channel, Error> {
         let unreachable = |error: tonic::transport::Error| {
-            Error::new(Reason::Unreachable, format!("{address}: {}", refused(&error).message))
+            Error::new(ErrorKind::Unreachable, format!("{address}: {}", refused(&error).message))
         };
         let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(unreachable)?;
         let endpoint = endpoint.connect_timeout(CONNECT_MAX).timeout(JOIN_DEADLINE);
@@ -295,7 +295,7 @@ impl Process {
         let status =
             admin.cluster_status(v1::ClusterStatusRequest {}).await.map_err(|status| error_of(&status))?.into_inner();
         if !status.cluster_id.is_empty() && self.forming.belongs_to(&status.cluster_id) != Some(true) {
-            return Err(Error::new(Reason::Unreachable, format!("{address}: a node of another cluster answers")));
+            return Err(Error::new(ErrorKind::Unreachable, format!("{address}: a node of another cluster answers")));
         }
         Ok(status)
     }
@@ -311,7 +311,7 @@ impl Process {
         let is_lost = std::error::Error::source(&status).is_some() && self.security.certificates().is_none();
         let via = self.config.dial.get(address).map_or(address, String::as_str);
         if needs_tls(&status) || (is_lost && refuses_plain(meridian_env::names::of_nodes(), via).await) {
-            return Err(Error::new(Reason::Unreachable, format!("{address} {}", tls::NEEDS_TLS)));
+            return Err(Error::new(ErrorKind::Unreachable, format!("{address} {}", tls::NEEDS_TLS)));
         }
         Err(error_of(&status))
     }
@@ -370,8 +370,9 @@ fn saved_map(data: &DataDir, identity: &Identity) -> Result<Map, DataDirError> {
 
 /// Whether the cluster refuses this process for good, so that repeating the request does not help.
 pub(crate) fn is_final(error: &Error) -> bool {
-    matches!(error.reason, Reason::ClusterMismatch | Reason::IdentityMismatch | Reason::VersionMismatch)
-        || matches!(error.reason, Reason::InvalidField | Reason::NodeRemoved)
+    matches!(error.kind(), ErrorKind::ClusterMismatch | ErrorKind::IdentityMismatch | ErrorKind::VersionMismatch)
+        || matches!(error.kind(), ErrorKind::InvalidField | ErrorKind::NodeRemoved)
+        || matches!(error.kind(), ErrorKind::Unauthenticated | ErrorKind::PermissionDenied)
 }
 
 /// Whether two processes cannot talk because only one of them uses TLS.
@@ -388,7 +389,7 @@ fn with_tls_advice(error: Error) -> Error {
 /// The node that has the address of this process, if that is why the process was refused.
 pub(super) fn owner_of_address(error: &Error) -> Option<&str> {
     let fact = |name| error.metadata.iter().find(|(key, _)| key == name).map(|(_, value)| value.as_str());
-    fact("address").and_then(|_| fact("node")).filter(|_| error.reason == Reason::IdentityMismatch)
+    fact("address").and_then(|_| fact("node")).filter(|_| error.kind() == ErrorKind::IdentityMismatch)
 }
 
 /// If a process was refused because a node has its address, adds to the error how the process can take that node's

@@ -29,7 +29,7 @@ use founder::{Candidate, Founder, Peers};
 use futures_util::future::join_all;
 use join::FOUNDER;
 use meridian_base::{
-    error::{Error, Reason},
+    error::{Error, ErrorKind},
     feature::Level,
 };
 use meridian_node::{Node, diagnose};
@@ -83,7 +83,7 @@ impl Process {
                         "{address} belongs to a cluster or is forming one, and has not let this node join yet; this node goes on \
                          trying by itself; see `meridian cluster status --endpoints {address}`"
                     );
-                    return Err(Error::new(Reason::NotInitialized, message).retry_after(1_000));
+                    return Err(Error::new(ErrorKind::NotInitialized, message).retry_after(1_000));
                 }
                 Founder::Other(address) => tracing::debug!(address, "another process forms the cluster"),
                 Founder::Unknown(silent) if began.elapsed() >= SILENT_MAX => return Err(may_hide_a_cluster(&silent)),
@@ -119,7 +119,7 @@ impl Process {
             // The process may have become part of a cluster by itself: it had begun to form one before it was restarted.
             drop(identity);
             let message = "this node was busy; run `meridian init` again";
-            let busy = || Error::new(Reason::NotInitialized, message).retry_after(500);
+            let busy = || Error::new(ErrorKind::NotInitialized, message).retry_after(500);
             return self.existing_cluster(request).await?.ok_or_else(busy);
         }
         let cluster_id = identity.cluster_id.clone().unwrap_or_else(|| uuid::Uuid::new_v4().to_string());
@@ -129,7 +129,7 @@ impl Process {
         *identity = next;
         self.forming.set_cluster(&cluster_id);
         let node = self.run(cluster_id.clone(), FOUNDER, Map::default(), None).await;
-        let node = node.map_err(|error| Error::new(Reason::Internal, error.to_string()))?;
+        let node = node.map_err(|error| Error::new(ErrorKind::Internal, error.to_string()))?;
         self.forming.open(Instant::now());
         self.create_cluster(&node, &identity.uuid, cluster_id.clone(), request).await?;
         drop(identity);
@@ -193,7 +193,7 @@ impl Process {
                 }
             }
         };
-        let late = |_elapsed| Err(Error::new(Reason::DeadlineExceeded, format!("{address}: no answer")));
+        let late = |_elapsed| Err(Error::new(ErrorKind::DeadlineExceeded, format!("{address}: no answer")));
         timeout(limit, asked).await.unwrap_or_else(late)
     }
 }
@@ -212,7 +212,7 @@ fn may_hide_a_cluster(silent: &[String]) -> Error {
     );
     let next = "start these nodes, or correct `join`, and run this again; to begin a new cluster with one node alone, start it \
                 without `join`";
-    Error::new(Reason::NodeNeeded, message).with("next", next)
+    Error::new(ErrorKind::NodeNeeded, message).with("next", next)
 }
 
 /// Waits until the processes with these UUIDs have joined the new cluster. If they are enough for all replicas, also

@@ -10,7 +10,7 @@ use crate::Process;
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use meridian_base::{
-    error::{Error, Reason},
+    error::{Error, ErrorKind},
     feature::Level,
     key::{NodeId, PartitionId, ReplicaId},
 };
@@ -75,7 +75,7 @@ impl Process {
                 let via = self.config.dial.get(&address).unwrap_or(&address);
                 let _kept = names::of_nodes().addresses(via, LOOK_UP_MAX).await;
                 let answer = timeout(RESUME_MAX, self.ask_one(&address, request.clone())).await;
-                let late = |_| Error::new(Reason::DeadlineExceeded, "no answer in time");
+                let late = |_| Error::new(ErrorKind::DeadlineExceeded, "no answer in time");
                 (address, answer.unwrap_or_else(|elapsed| Err(late(elapsed))))
             })
             .collect();
@@ -89,7 +89,7 @@ impl Process {
                         map = map.with_newer_users(users);
                     }
                 }
-                Err(error) if error.reason == Reason::ClusterMismatch => self.report_stranger(&address, &error),
+                Err(error) if error.kind() == ErrorKind::ClusterMismatch => self.report_stranger(&address, &error),
                 Err(error) if is_final(&error) => return Err(error),
                 Err(error) => tracing::debug!(%address, %error, "it cannot say whether this node may run"),
             }
@@ -129,7 +129,7 @@ impl Process {
                 if there.cluster_id == cluster_id && there.node == id {
                     return Err(Conflict::Running.explain(NodeId(id), NodeId(id)));
                 }
-                Err(Error::new(Reason::Unreachable, "a node of the first release"))
+                Err(Error::new(ErrorKind::Unreachable, "a node of the first release"))
             }
             Err(status) => Err(error_of(&status)),
         }
@@ -213,5 +213,5 @@ fn log_is_short(id: NodeId, leader: NodeId, partition: PartitionId, (stored, ack
          has it up to entry {stored}: it is an old copy, or its disk has lost data, and must not be used; start {id} \
          with the latest copy; if that is lost, run `meridian node replace {id}` and start with an empty data directory"
     );
-    Error::new(Reason::IdentityMismatch, message).with("node", id).with("partition", partition)
+    Error::new(ErrorKind::IdentityMismatch, message).with("node", id).with("partition", partition)
 }

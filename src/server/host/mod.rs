@@ -13,7 +13,7 @@ pub(crate) mod restarts;
 pub(crate) mod shortage;
 
 use crate::{Process, process::memory::meter};
-use meridian_base::error::{Error, Reason};
+use meridian_base::error::{Error, ErrorKind};
 use meridian_placement::diagnosis::Kind;
 use std::{
     net::SocketAddr,
@@ -88,7 +88,7 @@ pub(crate) async fn run(process: Arc<Process>) {
             continue;
         };
         if let Some(fork) = node.fork() {
-            process.failed.send_replace(Some(Error::new(Reason::Corrupt, with_fork_advice(fork, &process))));
+            process.failed.send_replace(Some(Error::new(ErrorKind::Corrupt, with_fork_advice(fork, &process))));
         }
 
         let is_new = !std::mem::replace(&mut measured, Arc::downgrade(&node)).ptr_eq(&measured);

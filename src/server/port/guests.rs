@@ -3,7 +3,7 @@
 //! Operators can still ask what is wrong. Requests for rows are refused, because the connection may be closed at any time.
 
 use super::{accept::NO_ROOM, newcomers::Newcomer, refusals};
-use meridian_base::error::{Error, Reason};
+use meridian_base::error::{Error, ErrorKind};
 use std::{net::SocketAddr, time::Duration};
 
 /// A client asks several nodes for the map, and stays with the first that answers. This delay lets a node with room win.
@@ -16,7 +16,7 @@ pub(crate) async fn admit_call(guest: &Newcomer, from: Option<SocketAddr>, path:
     guest.limit_stay();
     if path.starts_with("/meridian.v1.Kv/") {
         refusals::descriptors(from, NO_ROOM);
-        return Err(Error::new(Reason::Unreachable, format!("this node has {NO_ROOM}; ask another node")));
+        return Err(Error::new(ErrorKind::Unreachable, format!("this node has {NO_ROOM}; ask another node")));
     }
     if path.starts_with("/meridian.v1.Topology/") {
         tokio::time::sleep(MAP_DELAY).await;

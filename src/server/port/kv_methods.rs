@@ -5,7 +5,7 @@
 
 use super::{item_counts::TooManyItems, message::Unreadable};
 use bytes::Bytes;
-use meridian_base::error::{Error, Outcome, Reason};
+use meridian_base::error::{Error, ErrorKind, Outcome};
 use meridian_client::query;
 use meridian_proto::{
     op::{Decoder, Op},
@@ -51,9 +51,9 @@ pub(crate) fn refused(path: &str, error: Error) -> Status {
 pub(crate) fn unreadable(path: &str, why: Unreadable, bytes_max: usize) -> Status {
     match why {
         Unreadable::TooLarge(bytes) => {
-            let reason = empty_op(path).map_or(Reason::KeyTooLarge, |op| query::too_large(&op, bytes_max).reason);
+            let kind = empty_op(path).map_or(ErrorKind::KeyTooLarge, |op| query::too_large(&op, bytes_max).kind());
             let message = format!("the request has {bytes} bytes, and the limit is {bytes_max}");
-            refused(path, Error::new(reason, message))
+            refused(path, Error::new(kind, message))
         }
         Unreadable::NoMemory(error) => refused(path, *error),
         Unreadable::Incomplete => damaged(path, "its message is incomplete"),
@@ -69,13 +69,13 @@ pub(crate) fn unreadable(path: &str, why: Unreadable, bytes_max: usize) -> Statu
 pub(crate) fn too_many_items(TooManyItems { field }: TooManyItems<'static>, limit: usize) -> Error {
     let message = format!("the request has too many {field}, the limit is {limit}; send several");
     let may_write = !matches!(field, "keys" | "keyspaces");
-    let error = Error::new(Reason::BatchTooLarge, message).with("limit", limit).in_field(field);
+    let error = Error::new(ErrorKind::BatchTooLarge, message).with("limit", limit).in_field(field);
     Error { outcome: may_write.then_some(Outcome::NotApplied), ..error }
 }
 
 /// The status of a call whose bytes are no message. gRPC prescribes `INTERNAL` for it.
 pub(crate) fn damaged(path: &str, why: impl std::fmt::Display) -> Status {
-    refused(path, Error::new(Reason::Internal, format!("the request cannot be taken: {why}")))
+    refused(path, Error::new(ErrorKind::Internal, format!("the request cannot be taken: {why}")))
 }
 
 #[cfg(test)]
@@ -85,16 +85,16 @@ mod tests {
 
     #[test]
     fn a_message_that_is_too_large_is_refused_in_the_terms_of_its_method() {
-        for (method, reason, outcome) in [
-            ("Put", Reason::ValueTooLarge, Some(Outcome::NotApplied)),
-            ("Delete", Reason::KeyTooLarge, Some(Outcome::NotApplied)),
-            ("Transact", Reason::BatchTooLarge, Some(Outcome::NotApplied)),
-            ("BatchGet", Reason::BatchTooLarge, None),
-            ("ScanStream", Reason::KeyTooLarge, None),
+        for (method, kind, outcome) in [
+            ("Put", ErrorKind::ValueTooLarge, Some(Outcome::NotApplied)),
+            ("Delete", ErrorKind::KeyTooLarge, Some(Outcome::NotApplied)),
+            ("Transact", ErrorKind::BatchTooLarge, Some(Outcome::NotApplied)),
+            ("BatchGet", ErrorKind::BatchTooLarge, None),
+            ("ScanStream", ErrorKind::KeyTooLarge, None),
         ] {
             let error =
                 error_of(&unreadable(&format!("/meridian.v1.Kv/{method}"), Unreadable::TooLarge(9 << 20), 8 << 20));
-            assert_eq!((error.reason, error.outcome), (reason, outcome), "{method}");
+            assert_eq!((error.kind(), error.outcome), (kind, outcome), "{method}");
             assert!(error.message.contains("8388608"), "{error}");
         }
         let compressed = unreadable("/meridian.v1.Kv/Put", Unreadable::Compressed, 1);

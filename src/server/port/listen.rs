@@ -324,7 +324,7 @@ impl AsyncWrite for Connection {
 /// that comes on it is looked at but the `first` byte.
 async fn refuse_plain(stream: net::Stream, first: u8) {
     if first == GREETING[0] {
-        let error = Error::of_kind(ErrorKind::Unauthenticated, format!("this cluster {}", tls::NEEDS_TLS));
+        let error = Error::new(ErrorKind::Unauthenticated, format!("this cluster {}", tls::NEEDS_TLS));
         return refuse(stream, &error).await;
     }
     // HTTP/2 begins with "PRI". A browser begins with "GET".

@@ -25,7 +25,7 @@ use data_parts::OwnerWriter;
 use forming_state::FormingState;
 use lifecycle::{Lifecycle, Stage};
 use meridian_base::{
-    error::{Error, Outcome, Reason},
+    error::{Error, ErrorKind, Outcome},
     key::NodeId,
 };
 use meridian_env::{self as env, Clock, Scope};
@@ -256,12 +256,12 @@ impl Process {
         }
         if let Some(progress) = self.progress() {
             let message = format!("this node is starting and {progress}; ask another node");
-            return Error::new(Reason::Unreachable, message).retry_after(500);
+            return Error::new(ErrorKind::Unreachable, message).retry_after(500);
         }
         if self.lifecycle.is(Stage::Starting) || self.is_member.load(Ordering::Acquire) {
             let failures = self.waiting.failures().map_or_else(String::new, |failures| format!(": it {failures}"));
             let message = format!("this node is starting and has yet to reach its cluster{failures}; ask another node");
-            return Error::new(Reason::Unreachable, message).retry_after(500);
+            return Error::new(ErrorKind::Unreachable, message).retry_after(500);
         }
         self.waiting.explain()
     }
@@ -275,7 +275,7 @@ impl Process {
     pub(super) fn save_identity(&self, identity: &Identity) -> Result<(), Error> {
         let Some(data) = &self.data else { return Ok(()) };
         meridian_env::blocking(|| data.save_identity(identity))
-            .map_err(|error| Error::new(Reason::Internal, error.to_string()))
+            .map_err(|error| Error::new(ErrorKind::Internal, error.to_string()))
     }
 
     /// Opens the log and the snapshots, and starts the node. If the process was this node before, it first asks other

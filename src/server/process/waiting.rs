@@ -6,7 +6,7 @@
 //! | reaches all addresses in `--join`, and finds no cluster | the same |
 //! | does not reach some of them | which ones, and why. `meridian init` would not help, because a cluster may be there |
 
-use meridian_base::error::{Error, Reason};
+use meridian_base::error::{Error, ErrorKind};
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, time::Duration};
 use tokio::time::Instant;
@@ -33,8 +33,8 @@ impl Answer {
 
     /// Reads the answer of the process at `address` from the error of the attempt.
     pub(crate) fn of(address: &str, error: &Error) -> Self {
-        match (error.reason, error.message.strip_prefix(address)) {
-            (Reason::NotInitialized, _) => Self::NoCluster,
+        match (error.kind(), error.message.strip_prefix(address)) {
+            (ErrorKind::NotInitialized, _) => Self::NoCluster,
             (_, Some(why)) => Self::Failed(why.trim_start_matches([':', ' ']).to_owned()),
             // One of several addresses of a name.
             (_, None)
@@ -42,7 +42,9 @@ impl Answer {
             {
                 Self::Failed(error.message.clone().into_owned())
             }
-            (Reason::Unreachable | Reason::Stopping, None) => Self::Failed("it is starting or stopping".to_owned()),
+            (ErrorKind::Unreachable | ErrorKind::Stopping, None) => {
+                Self::Failed("it is starting or stopping".to_owned())
+            }
             (_, None) => Self::Failed(error.message.clone().into_owned()),
         }
     }
@@ -79,14 +81,14 @@ impl Waiting {
         const INIT: &str = "run `meridian init` once, against any node";
         if let Some(failures) = self.failures() {
             let next = "start the nodes that cannot be reached, or correct `join` in the settings of this node";
-            return Error::new(Reason::NotInitialized, failures).with("next", next).retry_after(500);
+            return Error::new(ErrorKind::NotInitialized, failures).with("next", next).retry_after(500);
         }
         let others: Vec<String> = self.answers.lock().keys().cloned().collect();
         let message = match others.as_slice() {
             [] => format!("this node is not part of a cluster yet; {INIT}"),
             others => format!("neither this node nor {} is part of a cluster yet; {INIT}", others.join(", ")),
         };
-        Error::new(Reason::NotInitialized, message).retry_after(500)
+        Error::new(ErrorKind::NotInitialized, message).retry_after(500)
     }
 
     /// Whether to log this text about a subject now: at once if it is new, and then rarely.
@@ -115,16 +117,16 @@ mod tests {
 
     #[test]
     fn init_is_advised_only_when_no_process_can_hide_a_cluster() {
-        let unformed = || Error::new(Reason::NotInitialized, "this node is not part of a cluster yet");
-        let refused = || Error::new(Reason::Unreachable, "h1:1: connection refused");
-        let starting = || Error::new(Reason::Unreachable, "this node is starting");
+        let unformed = || Error::new(ErrorKind::NotInitialized, "this node is not part of a cluster yet");
+        let refused = || Error::new(ErrorKind::Unreachable, "h1:1: connection refused");
+        let starting = || Error::new(ErrorKind::Unreachable, "this node is starting");
         let advises_init = |error: &Error| error.message.contains("meridian init");
         assert!(advises_init(&waiting(&[]).explain()));
         let all = waiting(&[("h1:1", unformed()), ("h2:1", unformed())]).explain();
         assert!(advises_init(&all) && all.message.contains("h1:1, h2:1"), "{all}");
         let some = waiting(&[("h1:1", refused()), ("h2:1", unformed()), ("h3:1", starting())]).explain();
         let text = "cannot join through h1:1: connection refused, h3:1: it is starting or stopping; trying again";
-        assert_eq!((some.reason, some.message.as_ref()), (Reason::NotInitialized, text));
+        assert_eq!((some.kind(), some.message.as_ref()), (ErrorKind::NotInitialized, text));
         assert!(some.metadata.iter().any(|(name, next)| name == "next" && next.contains("`join`")), "{some:?}");
     }
 

@@ -27,7 +27,7 @@ use futures_util::{FutureExt as _, Stream, StreamExt as _, TryStreamExt as _, fu
 use http::{Response, request::Parts};
 use hyper::{HeaderMap, body::Incoming};
 use meridian_base::{
-    error::{Error, Reason},
+    error::{Error, ErrorKind},
     key::NodeId,
 };
 use meridian_proto::{
@@ -236,7 +236,7 @@ fn duration(text: &str) -> Option<Duration> {
 
 /// The error of a call whose deadline passed before there was an answer.
 pub(crate) fn deadline_passed() -> Error {
-    Error::new(Reason::DeadlineExceeded, "the deadline passed before there was an answer")
+    Error::new(ErrorKind::DeadlineExceeded, "the deadline passed before there was an answer")
 }
 
 /// The bytes of a page with packed rows, in the form that the caller has asked for.

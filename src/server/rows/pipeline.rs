@@ -43,7 +43,7 @@ use bytes::Bytes;
 use futures_util::FutureExt as _;
 use hyper::body::{Body, Frame};
 use meridian_base::{
-    error::{Error, Reason},
+    error::{Error, ErrorKind},
     key::NodeId,
 };
 use meridian_client::consistency::ReadLevel;
@@ -357,5 +357,5 @@ fn too_many_watches() -> Error {
         "this client has {WATCHES_MAX} watches on this node already: watch ranges instead of single rows, or use more \
          clients"
     );
-    Error::new(Reason::Overloaded, message)
+    Error::new(ErrorKind::Overloaded, message)
 }

@@ -7,7 +7,7 @@
 //! contains this position, so a token stays valid when partitions are split or merged.
 
 use bytes::Bytes;
-use meridian_base::error::{Error, Reason};
+use meridian_base::error::{Error, ErrorKind};
 use meridian_client::query::ANSWER_BYTES_MAX;
 use meridian_proto::v1;
 use prost::Message;
@@ -52,7 +52,7 @@ pub(crate) fn check_whole<M: Message>(reply: M) -> Result<M, Error> {
         "the list has {bytes} bytes, and {WHOLE_BYTES_MAX} is the limit of one answer: call ListPartitions with \
          `page_partitions`"
     );
-    Err(Error::new(Reason::BatchTooLarge, message).with("limit", WHOLE_BYTES_MAX).in_field("page_partitions"))
+    Err(Error::new(ErrorKind::BatchTooLarge, message).with("limit", WHOLE_BYTES_MAX).in_field("page_partitions"))
 }
 
 /// The keyspace and the position that a page token holds. `None`: the token is empty, so the list begins.
@@ -62,7 +62,7 @@ fn position_of(token: &Bytes) -> Result<Option<(u64, Bytes)>, Error> {
     }
     let Some((keyspace, _)) = token.split_first_chunk() else {
         let message = "the page token is too short; begin again without it";
-        return Err(Error::new(Reason::PageTokenInvalid, message).in_field("page_token"));
+        return Err(Error::new(ErrorKind::PageTokenInvalid, message).in_field("page_token"));
     };
     Ok(Some((u64::from_be_bytes(*keyspace), token.slice(keyspace.len()..))))
 }
@@ -134,7 +134,7 @@ mod tests {
             assert_eq!((&listed, count), (&all, pages));
         }
         let short = list(v1::ListPartitionsReply::default(), all.into_iter(), 1, &"no".into()).unwrap_err();
-        assert_eq!(short.reason, Reason::PageTokenInvalid);
+        assert_eq!(short.kind(), ErrorKind::PageTokenInvalid);
     }
 
     #[test]

@@ -12,7 +12,7 @@ use super::{
 };
 use futures_util::future::join_all;
 use meridian_base::{
-    error::{Error, Outcome, Reason},
+    error::{Error, ErrorKind, Outcome},
     key::{KeyspaceId, PartitionId, Span, Version},
 };
 use meridian_kv::{self as kv, Phase, Step, TransactionId, Vote};
@@ -77,9 +77,9 @@ impl Carrier {
                 None if map.version() >= to.map_version && !map.keyspaces().contains_key(&to.keyspace) => {
                     return Ok(Voted::at_once(Vote::Over { horizon: 0 }, PartitionId(0), &self.node));
                 }
-                None => Error::new(Reason::LeaderUnknown, "the map of this node does not have the keyspace yet"),
+                None => Error::new(ErrorKind::LeaderUnknown, "the map of this node does not have the keyspace yet"),
                 Some(partition) if to.within.is_some_and(|span| !partition.span.contains_span(span)) => {
-                    return Err(Error::new(Reason::WrongPartition, format!("partition {} was split", partition.id)));
+                    return Err(Error::new(ErrorKind::WrongPartition, format!("partition {} was split", partition.id)));
                 }
                 Some(partition) if self.node.liveness().quorum_lost(&partition.members) => {
                     return Err(self.node.liveness().no_leader(partition.id, &partition.members, None));
@@ -99,7 +99,7 @@ impl Carrier {
             if let Some(hint) = &error.hint {
                 self.node.routing().learn(hint);
             }
-            if !is_passing(error.reason) || Instant::now() + pause >= deadline {
+            if !is_passing(error.kind()) || Instant::now() + pause >= deadline {
                 return Err(error);
             }
             sleep(pause).await;
@@ -168,7 +168,7 @@ impl Carrier {
     pub(super) fn replica(&self, id: PartitionId) -> Result<Arc<Partition>, Error> {
         self.node.partition(id).ok_or_else(|| {
             let message = format!("{} has no replica of partition {id}", self.node.id());
-            Error::new(Reason::WrongPartition, message).hint(self.node.hint(id)).outcome(Outcome::NotApplied)
+            Error::new(ErrorKind::WrongPartition, message).hint(self.node.hint(id)).outcome(Outcome::NotApplied)
         })
     }
 
@@ -251,10 +251,19 @@ impl Transaction<'_> {
 }
 
 /// Whether another attempt, perhaps at another node, can succeed soon.
-const fn is_passing(reason: Reason) -> bool {
-    use Reason::{DeadlineExceeded, LeaderUnknown, NotLeader, OutcomeUnknown, Stopping, Unreachable, WrongPartition};
+const fn is_passing(kind: ErrorKind) -> bool {
+    use ErrorKind::{
+        DeadlineExceeded, LeaderUnknown, NotLeader, OutcomeUnknown, RowLocked, Stopping, Unreachable, WrongPartition,
+    };
     matches!(
-        reason,
-        NotLeader | LeaderUnknown | WrongPartition | Unreachable | Stopping | OutcomeUnknown | DeadlineExceeded
+        kind,
+        NotLeader
+            | LeaderUnknown
+            | RowLocked
+            | WrongPartition
+            | Unreachable
+            | Stopping
+            | OutcomeUnknown
+            | DeadlineExceeded
     )
 }

@@ -17,7 +17,7 @@ use super::{
 };
 use crate::convert;
 use meridian_base::{
-    error::{Error, ErrorKind, Outcome, Reason},
+    error::{Error, ErrorKind, Outcome},
     feature::Level,
     invariant,
     key::{NodeId, PartitionId, Span, Version},
@@ -110,7 +110,8 @@ impl Coordinator {
         let (client, told) = oneshot::channel();
         let contention = carrier.busy_rows.begin(&request.write, &request.homes, carrier.node.stamp());
         env::spawn(Self { carrier, anchor, request, contention, has_learnt: false, client: Some(client) }.run());
-        told.await.map_err(|_| Error::new(Reason::Stopping, "the coordinator has stopped").outcome(Outcome::Unknown))?
+        told.await
+            .map_err(|_| Error::new(ErrorKind::Stopping, "the coordinator has stopped").outcome(Outcome::Unknown))?
     }
 
     async fn run(mut self) {
@@ -122,7 +123,7 @@ impl Coordinator {
             let pause_us = if std::mem::take(&mut self.has_learnt) { 0 } else { env::fast_random_u64() % longest_us };
             let pause = Duration::from_micros(pause_us);
 
-            let may_succeed = error.reason == Reason::LeaderUnknown && error.outcome == Some(Outcome::NotApplied);
+            let may_succeed = ends_soon(&error) && error.outcome == Some(Outcome::NotApplied);
             if !may_succeed || Instant::now() + pause >= until {
                 if error.kind() == ErrorKind::RowLocked {
                     self.carrier.busy_rows.pause(&self.request.write, &self.contention);
@@ -153,8 +154,8 @@ impl Coordinator {
 
         let refused = attempt.ballot.answers[0].as_ref().and_then(|answer| answer.as_ref().err());
         // A forgotten session says nothing of earlier attempts, but this one was refused.
-        if let Some(error) =
-            refused.filter(|error| error.outcome == Some(Outcome::NotApplied) || error.reason == Reason::SessionExpired)
+        if let Some(error) = refused
+            .filter(|error| error.outcome == Some(Outcome::NotApplied) || error.kind() == ErrorKind::SessionExpired)
         {
             self.release(&attempt).await;
             return Err(error.clone());
@@ -210,7 +211,7 @@ impl Coordinator {
         };
         let plan = Plan::new(&self.request.write, &self.request.homes, map.version(), locate);
         let plan =
-            plan.ok_or_else(|| Error::new(Reason::KeyspaceUnknown, "a keyspace of the transaction was dropped"))?;
+            plan.ok_or_else(|| Error::new(ErrorKind::KeyspaceUnknown, "a keyspace of the transaction was dropped"))?;
         let (listed, lowest) = self.carrier.running.begin(plan.outline.parts.len(), node.stamp())?;
 
         // The anchor is on this node. A look at it saves an attempt that would prepare the other parts in vain.
@@ -291,7 +292,7 @@ impl Coordinator {
             let decided =
                 self.carrier.decide(attempt.transaction(), kv::Verdict::default(), self.request.deadline).await;
             if decided.map_err(undecided)?.vote != Vote::Aborted {
-                return Err(undecided(Error::new(Reason::LeaderUnknown, "another leader has ended it")));
+                return Err(undecided(Error::new(ErrorKind::LeaderUnknown, "another leader has ended it")));
             }
         }
         // An attempt that was refused without a log entry has cost next to nothing.
@@ -306,8 +307,10 @@ impl Coordinator {
     async fn decline(&mut self, attempt: &Attempt, verdict: kv::Verdict, answer: kv::Answer) -> Result<(), Error> {
         let voted =
             self.carrier.decide(attempt.transaction(), verdict, self.request.deadline).await.map_err(|error| {
-                let is_refused =
-                    matches!(error.reason, Reason::SessionExpired | Reason::SessionAhead | Reason::SequenceReused);
+                let is_refused = matches!(
+                    error.kind(),
+                    ErrorKind::SessionExpired | ErrorKind::SessionAhead | ErrorKind::SequenceReused
+                );
                 if is_refused { error } else { undecided(error) }
             })?;
         let entries = vec![vec![entry_of(&voted)]];
@@ -338,16 +341,16 @@ impl Coordinator {
     /// Why the votes of an attempt did not suffice. Errors that another attempt will meet again come first.
     fn why_aborted(&self, attempt: &Attempt) -> Error {
         let again = |why: &dyn std::fmt::Display| {
-            Error::new(Reason::LeaderUnknown, format!("a partition of the transaction did not prepare it: {why}"))
+            Error::new(ErrorKind::LeaderUnknown, format!("a partition of the transaction did not prepare it: {why}"))
         };
         let error_of = |answer: &Result<Voted, Error>| match answer.as_ref().map(|voted| &voted.vote) {
             Ok(Vote::Locked(lock)) => Some(Error::from(lock.clone())),
             Ok(Vote::Wanted) => {
-                Some(Error::of_kind(ErrorKind::RowLocked, "other requests wait for rows of the transaction"))
+                Some(Error::new(ErrorKind::RowLocked, "other requests wait for rows of the transaction"))
             }
             Ok(Vote::Full) => {
                 let message = "a partition has as many open or waiting transactions as it can hold; slow down";
-                Some(Error::new(Reason::Overloaded, message).retry_after(RETRY_MS))
+                Some(Error::new(ErrorKind::Overloaded, message).retry_after(RETRY_MS))
             }
             Ok(Vote::Over { horizon }) => {
                 if *horizon >= attempt.listed.id().opened {
@@ -356,17 +359,26 @@ impl Coordinator {
                 Some(again(&"it has forgotten the coordinator's session, or was too late"))
             }
             Ok(_) => None,
-            Err(error) => Some(match error.reason {
-                Reason::NoQuorum | Reason::Overloaded | Reason::MemoryFull | Reason::BatchTooLarge => {
-                    Error { hint: None, ..error.clone() }
-                }
+            Err(error) => Some(match error.kind() {
+                ErrorKind::NoQuorum
+                | ErrorKind::Overloaded
+                | ErrorKind::RateLimited
+                | ErrorKind::MemoryFull
+                | ErrorKind::DiskFull
+                | ErrorKind::QuotaExceeded
+                | ErrorKind::BatchTooLarge => Error { hint: None, ..error.clone() },
                 _ => again(&error.message),
             }),
         };
         let errors: Vec<Error> = attempt.ballot.answers.iter().flatten().filter_map(error_of).collect();
-        let lasting = errors.iter().find(|error| error.reason != Reason::LeaderUnknown).or_else(|| errors.first());
+        let lasting = errors.iter().find(|error| !ends_soon(error)).or_else(|| errors.first());
         lasting.cloned().unwrap_or_else(|| again(&"it gave no vote")).with(PARTICIPANT_FACT, true)
     }
+}
+
+/// Whether the cause of an aborted attempt ends by itself: an election, or the lock of another transaction.
+const fn ends_soon(error: &Error) -> bool {
+    matches!(error.kind(), ErrorKind::LeaderUnknown | ErrorKind::RowLocked)
 }
 
 fn entry_of(voted: &Voted) -> Entry {
@@ -390,7 +402,7 @@ fn previous_bytes(votes: &[Option<Vote>]) -> u64 {
 /// The error for a transaction whose outcome the coordinator has not learned. The router sends it again.
 fn undecided(why: Error) -> Error {
     let message = format!("the coordinator of the transaction does not know its outcome: {}", why.message);
-    Error::new(Reason::OutcomeUnknown, message).outcome(Outcome::Unknown)
+    Error::new(ErrorKind::OutcomeUnknown, message).outcome(Outcome::Unknown)
 }
 
 fn count(outcome: &'static str) {

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use meridian_base::{
-    error::{Error, Outcome, Reason},
+    error::{Error, ErrorKind, Outcome},
     key::{NodeId, PartitionId},
 };
 use meridian_kv::{TransactionId, Vote};
@@ -150,7 +150,7 @@ impl StepRequest {
 
 /// The error for a request without a readable answer.
 pub(super) fn unanswered(to: NodeId, why: &dyn std::fmt::Display) -> Error {
-    Error::new(Reason::Unreachable, format!("node {to}: {why}")).outcome(Outcome::Unknown)
+    Error::new(ErrorKind::Unreachable, format!("node {to}: {why}")).outcome(Outcome::Unknown)
 }
 
 #[cfg(test)]

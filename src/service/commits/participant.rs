@@ -3,7 +3,7 @@
 use super::{hurry, messages::Voted};
 use crate::convert::{self, ROUTED_BYTES_MAX};
 use meridian_base::{
-    error::{Error, Outcome, Reason},
+    error::{Error, ErrorKind, Outcome},
     feature::Level,
     key::PartitionId,
 };
@@ -149,7 +149,7 @@ fn admit(node: &Node, partition: &Partition, step: kv::Step, permit: &mut WriteP
     if is_prepare && is_dropped(node, partition.id) {
         // The coordinator may have been out of contact during the drop.
         let message = "a keyspace of the transaction was dropped";
-        return Err(Error::new(Reason::KeyspaceUnknown, message).outcome(Outcome::NotApplied));
+        return Err(Error::new(ErrorKind::KeyspaceUnknown, message).outcome(Outcome::NotApplied));
     }
     if is_prepare && is_closed(node, partition.id) {
         return Err(convert::rows_lost(partition.id).outcome(Outcome::NotApplied));
@@ -171,7 +171,7 @@ fn admit(node: &Node, partition: &Partition, step: kv::Step, permit: &mut WriteP
 fn vote_of(node: &Node, partition: &Partition, written: Result<CommittedWrite, Error>) -> Result<Voted, Error> {
     let voted = written.and_then(|written| {
         let kv::Effect::Step(vote) = written.reply.answer? else {
-            return Err(Error::new(Reason::Internal, "a step has no vote").outcome(Outcome::Unknown));
+            return Err(Error::new(ErrorKind::Internal, "a step has no vote").outcome(Outcome::Unknown));
         };
         if let Vote::Locked(lock) = &*vote {
             hurry(node, partition, lock);
@@ -188,8 +188,8 @@ fn vote_of(node: &Node, partition: &Partition, written: Result<CommittedWrite, E
             bounds: partition.epoch(),
         })
     });
-    voted.map_err(|error| match error.reason {
-        Reason::NotLeader | Reason::WrongPartition if error.hint.is_none() => error.hint(node.hint(partition.id)),
+    voted.map_err(|error| match error.kind() {
+        ErrorKind::NotLeader | ErrorKind::WrongPartition if error.hint.is_none() => error.hint(node.hint(partition.id)),
         _ => error,
     })
 }

@@ -3,7 +3,7 @@
 //! No promise depends on this list. It keeps the keeper from aborting transactions that still have their coordinator.
 
 use meridian_base::{
-    error::{Error, Outcome, Reason},
+    error::{Error, ErrorKind, Outcome},
     key::{PartitionId, Version},
 };
 use meridian_env as env;
@@ -48,7 +48,7 @@ impl Running {
         let mut list = self.0.lock();
         if list.tasks.len() >= RUNNING_MAX / 2 {
             let message = format!("this node coordinates {} transactions already; slow down", list.tasks.len());
-            return Err(Error::new(Reason::Overloaded, message).outcome(Outcome::NotApplied).retry_after(RETRY_MS));
+            return Err(Error::new(ErrorKind::Overloaded, message).outcome(Outcome::NotApplied).retry_after(RETRY_MS));
         }
         let random = || u128::from(env::random_u64()) << 64 | u128::from(env::random_u64());
         // A session from the future was opened by a clock that has been corrected since.

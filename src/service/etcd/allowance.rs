@@ -4,7 +4,7 @@ use super::{
     answers::Room,
     pace::{Lane, Pace},
 };
-use meridian_base::error::{Error, Reason};
+use meridian_base::error::{Error, ErrorKind};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -22,7 +22,7 @@ impl Allowance<'_> {
     pub(super) async fn until_paid(&self) -> Result<(), Error> {
         let Some((pace, rate)) = self.pace else { return Ok(()) };
         let paid = pace.wait(Lane::Keys, 0, rate, Instant::now() + self.patience).await;
-        paid.map_err(|_late| Error::new(Reason::Overloaded, "the store reads more keys than its rate allows"))
+        paid.map_err(|_late| Error::new(ErrorKind::Overloaded, "the store reads more keys than its rate allows"))
     }
 
     /// Waits until the request may read more keys, and copy them.

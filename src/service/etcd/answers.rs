@@ -173,7 +173,7 @@ impl AsRef<[u8]> for Kept {
 mod tests {
     use super::*;
     use futures_util::future::join_all;
-    use meridian_base::error::Reason;
+    use meridian_base::error::ErrorKind;
     use tokio::time::sleep;
 
     const STEP: u64 = 1 << 10;
@@ -217,7 +217,7 @@ mod tests {
         let all = AtomicU64::new(0);
         let huge = list(&tenant, 500, &all).await.unwrap();
         let _unread = list(&tenant, 50, &all).await.unwrap();
-        assert_eq!(list(&tenant, 2, &all).await.unwrap_err().reason, Reason::Overloaded);
+        assert_eq!(list(&tenant, 2, &all).await.unwrap_err().kind(), ErrorKind::Overloaded);
         list(&neighbour, 25, &all).await.unwrap();
         drop(huge);
         list(&tenant, 2, &all).await.unwrap();

@@ -15,7 +15,7 @@
 
 use bytes::{Buf as _, Bytes};
 use meridian_base::{
-    error::{Error, Outcome, Reason},
+    error::{Error, ErrorKind, Outcome},
     feature::Level,
     key::NodeId,
     plant::{Bug, planted},
@@ -135,12 +135,12 @@ pub(super) async fn send_all(
 async fn call(node: &Node, to: NodeId, kind: Kind, body: Bytes, left: Duration) -> Result<Bytes, Error> {
     node.endpoint().call(to, kind, body, left).await.map_err(|error| {
         let outcome = if error.may_have_arrived() { Outcome::Unknown } else { Outcome::NotApplied };
-        Error::new(Reason::Unreachable, format!("node {to}: {error}")).outcome(outcome)
+        Error::new(ErrorKind::Unreachable, format!("node {to}: {error}")).outcome(outcome)
     })
 }
 
 fn unreadable(from: NodeId) -> Error {
-    Error::new(Reason::Unreachable, format!("node {from}: an unreadable answer")).outcome(Outcome::Unknown)
+    Error::new(ErrorKind::Unreachable, format!("node {from}: an unreadable answer")).outcome(Outcome::Unknown)
 }
 
 fn write_call((method, message): &(u8, Bytes), left: Duration) -> Bytes {

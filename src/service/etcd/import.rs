@@ -3,7 +3,7 @@
 use super::{forwarding::Call, service::Etcd};
 use futures_util::future::BoxFuture;
 use meridian_base::{
-    error::{Error, Reason},
+    error::{Error, ErrorKind},
     feature::Level,
 };
 use meridian_etcd::{Action, Import, Imported};
@@ -22,9 +22,9 @@ impl Etcd {
             self.node.feature_level().require(Level::FIFTH, "the import of an etcd")?;
             import.check(ETCD_REVISION_MAX.cast_signed()).map_err(|rule| Error::field("batch", rule))?;
             let answered = self.insist(&Call::of_action(Action::Import(import)), deadline).await?;
-            let (reply, _) = answered.map_err(|fault| Error::new(Reason::Internal, fault.message))?;
+            let (reply, _) = answered.map_err(|fault| Error::new(ErrorKind::Internal, fault.message))?;
             let message = reply.get(PREFIX_BYTES..).unwrap_or_default();
-            Imported::decode(message).map_err(|error| Error::new(Reason::Internal, error.to_string()))
+            Imported::decode(message).map_err(|error| Error::new(ErrorKind::Internal, error.to_string()))
         })
     }
 }

@@ -2,7 +2,7 @@
 
 use super::{allowance::Allowance, bundles::Bundles};
 use meridian_base::{
-    error::{Error, Outcome, Reason},
+    error::{Error, ErrorKind, Outcome},
     feature::Level,
     key::{NodeId, PartitionId, token},
     plant::{Bug, planted},
@@ -67,7 +67,7 @@ pub(super) fn full_members(node: &Node, name: &str) -> Vec<NodeId> {
 
 /// The error of a store that does not exist yet, or whose first write this replica has not applied.
 pub(super) fn not_open() -> Error {
-    Error::new(Reason::KeyspaceUnknown, "the store of etcd's API is not ready yet")
+    Error::new(ErrorKind::KeyspaceUnknown, "the store of etcd's API is not ready yet")
 }
 
 /// Each store is a cluster of its own to clients.
@@ -267,7 +267,7 @@ impl Replica {
         let written = bundles.write(&self.partition, write, deadline).await?;
         match written.reply.answer.map_err(Error::from)? {
             kv::Effect::Etcd(reply) => Ok(reply.map(|reply| (reply, written.at.index))),
-            _ => Err(Error::new(Reason::Internal, "the reply is not that of etcd's API").outcome(Outcome::Unknown)),
+            _ => Err(Error::new(ErrorKind::Internal, "the reply is not that of etcd's API").outcome(Outcome::Unknown)),
         }
     }
 

@@ -23,7 +23,7 @@ use super::{
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use meridian_base::{
-    error::{Error, ErrorKind, Outcome, Reason},
+    error::{Error, ErrorKind, Outcome},
     feature::Level,
     key::{KeyKind, Layout, NodeId, PartitionId},
 };
@@ -172,7 +172,7 @@ impl Etcd {
         let _reply = self.insist(&Call::nothing(), deadline).await?;
         sleep(NEXT_STAMP).await;
         let advanced = self.insist(&Call::of_action(Action::Advance(revision.cast_signed())), deadline).await?;
-        let (reply, _) = advanced.map_err(|fault| Error::new(Reason::Internal, fault.message))?;
+        let (reply, _) = advanced.map_err(|fault| Error::new(ErrorKind::Internal, fault.message))?;
         Ok(header_in(&reply).revision.unsigned_abs())
     }
 
@@ -325,7 +325,7 @@ impl Etcd {
         if let Reply::TimeToLive(left) = &mut reply {
             if !replica.partition.group().is_leader() {
                 let hint = self.node.hint(replica.partition.id);
-                return Err(Error::new(Reason::NotLeader, "only the leader knows when a lease ends").hint(hint));
+                return Err(Error::new(ErrorKind::NotLeader, "only the leader knows when a lease ends").hint(hint));
             }
             Box::pin(self.last_look.correct(replica, left)).await?;
         }
@@ -345,8 +345,8 @@ impl Etcd {
         }
         let message = "the store was dropped during the request";
         Err(match request {
-            Request::Write(_) => Error::new(Reason::OutcomeUnknown, message).outcome(Outcome::Unknown),
-            _ => Error::new(Reason::WrongPartition, message),
+            Request::Write(_) => Error::new(ErrorKind::OutcomeUnknown, message).outcome(Outcome::Unknown),
+            _ => Error::new(ErrorKind::WrongPartition, message),
         })
     }
 
@@ -356,14 +356,14 @@ impl Etcd {
             Ok(received) => received,
             Err(fault) => return Ok(Err(fault)),
         };
-        let not_here = || Error::new(Reason::WrongPartition, "the node has no replica of the store");
+        let not_here = || Error::new(ErrorKind::WrongPartition, "the node has no replica of the store");
         let replica = Replica::of(&self.node, &self.name).ok_or_else(not_here)?;
         let executing = self.execute(&replica, &request, from, deadline);
         if matches!(request, Request::Write(_)) {
             return executing.await;
         }
         // The other node has given up at the deadline, and this one is not told if the client leaves earlier.
-        let late = |_| Err(Error::new(Reason::DeadlineExceeded, "the keys were not read in time"));
+        let late = |_| Err(Error::new(ErrorKind::DeadlineExceeded, "the keys were not read in time"));
         timeout_at(deadline, executing).await.unwrap_or_else(late)
     }
 
@@ -377,7 +377,7 @@ impl Etcd {
         }
         let mut members = members_of(&self.node, &self.name);
         members.retain(may_answer);
-        let silent = || Error::new(Reason::LeaderUnknown, "no node with a replica of the store answers");
+        let silent = || Error::new(ErrorKind::LeaderUnknown, "no node with a replica of the store answers");
         members.get(random / 2 % members.len().max(1)).copied().ok_or_else(silent)
     }
 
@@ -413,11 +413,11 @@ impl Etcd {
                 return Box::pin(self.fetch(inlet, *index, deadline)).await;
             }
             if !matches!(call.request, Request::Write(_)) && !self.node.liveness().may_answer(to) {
-                return Err(Error::new(Reason::LeaderUnknown, format!("node {to} has fallen silent")));
+                return Err(Error::new(ErrorKind::LeaderUnknown, format!("node {to} has fallen silent")));
             }
             if was_replaced {
                 let message = format!("node {to} does not answer, and does not lead the store");
-                return Err(Error::new(Reason::OutcomeUnknown, message).outcome(Outcome::Unknown));
+                return Err(Error::new(ErrorKind::OutcomeUnknown, message).outcome(Outcome::Unknown));
             }
             was_replaced = self.node.routing().leader(store).is_some_and(|leader| leader.node != to);
             if was_replaced && let Some(replica) = self.own_replica() {
@@ -429,7 +429,7 @@ impl Etcd {
     /// Gets a long reply. Only that of a write has an `index`.
     async fn fetch(&self, mut inlet: Inlet, index: u64, deadline: Instant) -> Answered {
         let Allowance { mut room, patience, .. } = self.allowance(false, deadline);
-        let lost = |fault: Fault| Error::new(Reason::Unreachable, fault.message).outcome(Outcome::Unknown);
+        let lost = |fault: Fault| Error::new(ErrorKind::Unreachable, fault.message).outcome(Outcome::Unknown);
         loop {
             if let Some(reply) = inlet.take() {
                 return Ok(Ok((room.keep_for(reply), index)));
@@ -509,7 +509,7 @@ pub(super) fn check_may_create(map: &Map, name: &str) -> Result<(), Error> {
     } else {
         return Ok(());
     };
-    Err(Error::new(Reason::NotInitialized, message))
+    Err(Error::new(ErrorKind::NotInitialized, message))
 }
 
 /// The later of two log positions. A store that was dropped and restored may have a lower id than the one before it.

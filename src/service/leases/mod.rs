@@ -13,7 +13,7 @@ use super::{executor::LeaseReader, forwarding::Forwarder};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use meridian_base::{
-    error::{Error, ErrorKind, Reason},
+    error::{Error, ErrorKind},
     feature::Level,
     key::{KeyKind, Layout, first_u64},
 };
@@ -105,7 +105,7 @@ impl Leases {
         };
         match self.write(Op::Put(v1::PutRequest { touch: false, ..put }), deadline).await? {
             true => Ok(v1::LeaseReply { id, ttl_ms }),
-            false => Err(Error::new(Reason::Internal, "the id of the new lease exists already: try again")),
+            false => Err(Error::new(ErrorKind::Internal, "the id of the new lease exists already: try again")),
         }
     }
 
@@ -121,7 +121,7 @@ impl Leases {
         };
         let ttl_ms = ttl_ms_of(&row.value);
         if row.value.get(TTL_BYTES..) != Some(user.as_bytes()) {
-            return Err(Error::of_kind(ErrorKind::PermissionDenied, "the lease was granted to another user"));
+            return Err(Error::new(ErrorKind::PermissionDenied, "the lease was granted to another user"));
         }
         let condition = Some(v1::Condition { must: Some(Must::Version(row.version)) });
         if revoke {
@@ -141,7 +141,7 @@ impl Leases {
         let mut get = Op::Get(v1::GetRequest { keyspace, key, options: None });
         match self.router.execute_op(&mut get, deadline).await? {
             Answer::Get(reply) => Ok(reply.row),
-            _ => Err(Error::new(Reason::Internal, "the answer to a read is not a row")),
+            _ => Err(Error::new(ErrorKind::Internal, "the answer to a read is not a row")),
         }
     }
 
@@ -156,9 +156,9 @@ impl Leases {
             let get = v1::BatchGetRequest { keyspace, keys, options: Some(options.clone()), ..Default::default() };
             let items = match self.router.execute_op(&mut Op::BatchGet(get), deadline).await {
                 Ok(Answer::BatchGet(reply)) => reply.items,
-                Ok(_) => return Err(Error::new(Reason::Internal, "the answer to a read is not a list of rows")),
+                Ok(_) => return Err(Error::new(ErrorKind::Internal, "the answer to a read is not a list of rows")),
                 // The first lease creates the keyspace.
-                Err(error) if error.reason == Reason::KeyspaceUnknown => return Ok(ids.first().copied()),
+                Err(error) if error.kind() == ErrorKind::KeyspaceUnknown => return Ok(ids.first().copied()),
                 Err(error) => return Err(unconfirmed(&error.message)),
             };
             if let Some((id, item)) = ids.iter().zip(items).find(|(_, item)| !item.found) {
@@ -177,7 +177,7 @@ impl Leases {
 
 /// The error for a write whose lease cannot be read now. The router tries again.
 fn unconfirmed(why: &str) -> Error {
-    Error::new(Reason::LeaderUnknown, format!("the lease of the write cannot be confirmed: {why}"))
+    Error::new(ErrorKind::LeaderUnknown, format!("the lease of the write cannot be confirmed: {why}"))
 }
 
 /// A request that renews a lease.

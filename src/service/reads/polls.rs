@@ -14,7 +14,7 @@ use crate::{
 };
 use bytes::Bytes;
 use meridian_base::{
-    error::{Error, ErrorKind, Reason},
+    error::{Error, ErrorKind},
     feature::Level,
     key::{Tokens, Version},
 };
@@ -143,7 +143,7 @@ impl Call<'_> {
         let keyspace = map.keyspace_by_name(name).ok_or_else(|| keyspace_unknown(name))?;
         if map.partition(self.partition.id).is_some_and(|partition| partition.keyspace != keyspace.id) {
             let error =
-                Error::new(Reason::WrongPartition, format!("{} is not a partition of {name}", self.partition.id));
+                Error::new(ErrorKind::WrongPartition, format!("{} is not a partition of {name}", self.partition.id));
             return Err(error.hint(self.node.hint(self.partition.id)));
         }
         Ok(())
@@ -174,8 +174,8 @@ impl Call<'_> {
         match none {
             NoChanges::NotOwned(refusal) => self.node.not_owned(id, refusal.into()),
             // It was released just now.
-            NoChanges::NotHeld => Error::new(Reason::LeaderUnknown, format!("partition {id} remembers no changes yet")),
-            NoChanges::Forgotten { horizon } => Error::of_kind(
+            NoChanges::NotHeld => Error::new(ErrorKind::LeaderUnknown, format!("partition {id} remembers no changes yet")),
+            NoChanges::Forgotten { horizon } => Error::new(
                 ErrorKind::HistoryCompacted,
                 format!(
                     "the changes of partition {id} since the token are no longer known on node {}: read the rows again, \

@@ -11,7 +11,7 @@ use crate::{
 };
 use futures_util::future::BoxFuture;
 use meridian_base::{
-    error::{Error, Reason},
+    error::{Error, ErrorKind},
     feature::Level,
     key::{KeyKind, Layout, PartitionId, position},
 };
@@ -99,7 +99,7 @@ impl Call<'_> {
             };
 
             if is_restore(&op) && items.first().is_some_and(|keyspace| !map.closed_parts(keyspace.id).is_empty()) {
-                return Err(Error::new(Reason::CrossPartition, "a closed partition takes part in no transaction"));
+                return Err(Error::new(ErrorKind::CrossPartition, "a closed partition takes part in no transaction"));
             }
 
             // Each key is checked against its own keyspace below.
@@ -116,7 +116,7 @@ impl Call<'_> {
             let id = self.partition.id;
             if map.locate(keyspace.id, &position(keyspace.layout, &first.key)).is_none_or(|anchor| anchor.id != id) {
                 let message = format!("partition {id} does not have the first key that the request writes");
-                return Err(Error::new(Reason::WrongPartition, message).hint(self.node.hint(id)));
+                return Err(Error::new(ErrorKind::WrongPartition, message).hint(self.node.hint(id)));
             }
             self.node.feature_level().require(Level::THIRD, "writing to several partitions at once")?;
             self.check_increments(&write.op)?;

@@ -9,7 +9,7 @@
 use crate::{convert::Rules, executor::Call};
 use futures_util::future::BoxFuture;
 use meridian_base::{
-    error::{Error, ErrorKind, Reason},
+    error::{Error, ErrorKind},
     feature::Level,
     key::KeyKind,
 };
@@ -22,12 +22,13 @@ impl Call<'_> {
     pub(crate) fn check_leases<'a>(&'a self, op: &'a Op) -> BoxFuture<'a, Result<(), Error>> {
         Box::pin(async move {
             self.node.feature_level().require(Level::SECOND, "a time to live or a lease")?;
-            let leases = self.leases.upgrade().ok_or_else(|| Error::new(Reason::Stopping, "the node is stopping"))?;
+            let leases =
+                self.leases.upgrade().ok_or_else(|| Error::new(ErrorKind::Stopping, "the node is stopping"))?;
             let ids: BTreeSet<u64> = op.leases().collect();
             match leases.first_ended(ids, self.deadline).await? {
                 Some(id) if self.refuse_for_good(op).await? => {
                     let message = format!("the lease {id} has ended, or was never granted: grant a new one");
-                    Err(Error::of_kind(ErrorKind::LeaseEnded, message).with("lease", id).in_field("lease"))
+                    Err(Error::new(ErrorKind::LeaseEnded, message).with("lease", id).in_field("lease"))
                 }
                 _ => Ok(()),
             }

@@ -17,7 +17,7 @@ use super::{
 };
 use bytes::Bytes;
 use meridian_base::{
-    error::{Error, ErrorKind, Reason},
+    error::{Error, ErrorKind},
     feature::Level,
     invariant,
     key::Version,
@@ -132,7 +132,7 @@ impl Call<'_> {
         // Rights were checked for the keyspaces that the rows name. Such a request comes here only if this node's map has
         // changed since it was put into its bundle.
         if matches!(op, op::Op::Transact(_)) && names_other_keyspace(&op) {
-            return Err(Error::new(Reason::WrongPartition, "the transaction has rows of other keyspaces"));
+            return Err(Error::new(ErrorKind::WrongPartition, "the transaction has rows of other keyspaces"));
         }
 
         // One previous row always fits into an answer.
@@ -185,12 +185,12 @@ impl Call<'_> {
         }
         // The router has seen the level in its map. It tries again until the map of this node is as new.
         let allowed = self.node.feature_level().require(Level::FOURTH, "a part of a batch");
-        allowed.map(|()| true).map_err(|error| Error::new(Reason::WrongPartition, error.message))
+        allowed.map(|()| true).map_err(|error| Error::new(ErrorKind::WrongPartition, error.message))
     }
 
     /// Adds a hint to the error of a write that has reached another replica than the leader.
     pub(super) fn with_leader(&self, error: Error) -> Error {
-        let needs_hint = error.reason == Reason::NotLeader && error.hint.is_none();
+        let needs_hint = error.kind() == ErrorKind::NotLeader && error.hint.is_none();
         if needs_hint { error.hint(self.node.hint(self.partition.id)) } else { error }
     }
 

@@ -10,7 +10,7 @@ use crate::{
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use meridian_base::{
-    error::{Error, Reason},
+    error::{Error, ErrorKind},
     feature::Level,
     key::Tokens,
 };
@@ -147,7 +147,7 @@ impl Call<'_> {
 
     fn checks_to_verify(&self, checks: v1::TransactRequest) -> Result<kv::Checks, Error> {
         if !checks.writes.is_empty() {
-            return Err(Error::new(Reason::Internal, "a check of a transaction has writes"));
+            return Err(Error::new(ErrorKind::Internal, "a check of a transaction has writes"));
         }
         query::check_transaction(&checks, self.rules.limits.batch_items_max, self.rules.limits.batch_bytes_max)?;
         self.rules.checks(checks)

@@ -3,7 +3,7 @@
 use super::{CONNECT_TIMEOUT, GREETING, KEEPALIVE_TIMEOUT, LocalNode, lane::Lane, refusal, wire, with_timeout};
 use crate::{PROTOCOL_VERSION, starts::Conflict};
 use meridian_base::{
-    error::{Error, Reason},
+    error::{Error, ErrorKind},
     feature::Level,
 };
 use meridian_env::{names, race::Race};
@@ -25,7 +25,7 @@ pub(super) async fn connect(lane: &Lane, address: &str, local: &LocalNode) -> Re
     let hello = &hello(lane, local).encode_to_vec();
     let attempt = |at| async move { greet(address, at, hello, local).await.map_err(|error| failed(address, &error))? };
     Race::new(found, attempt).first().await.map_err(|errors| {
-        let weight = |error: &Error| (Conflict::of(error).is_some(), error.reason != Reason::Unreachable);
+        let weight = |error: &Error| (Conflict::of(error).is_some(), error.kind() != ErrorKind::Unreachable);
         let error = errors.into_iter().max_by_key(weight).expect("a name has an address");
         Error { message: names::of_nodes().explain(via, &error.message).into(), ..error }
     })
@@ -37,7 +37,7 @@ pub(super) fn failed(address: &str, error: &io::Error) -> Error {
         io::ErrorKind::UnexpectedEof => "the connection was closed".to_owned(),
         _ => error.to_string(),
     };
-    Error::new(Reason::Unreachable, format!("{address}: {why}"))
+    Error::new(ErrorKind::Unreachable, format!("{address}: {why}"))
 }
 
 /// One attempt. The inner error is the refusal of the node that answers.

@@ -6,7 +6,7 @@ use super::{
 use crate::{Frame, LaneId, SendError, link::Link};
 use bytes::Bytes;
 use meridian_base::{
-    error::{Error, Reason},
+    error::{Error, ErrorKind},
     key::NodeId,
 };
 use meridian_env as env;
@@ -215,7 +215,7 @@ impl Lane {
         }
         if let Some(error) = error.as_ref().filter(|error| state.reported.as_ref() != Some(error)) {
             let address = state.address.as_deref().unwrap_or_default();
-            if error.reason == Reason::NotInitialized {
+            if error.kind() == ErrorKind::NotInitialized {
                 // The map has a new node before that node has the map. Its error advises clients to form a cluster.
                 tracing::info!(to = %self.to, address, lane = self.id as u32, "a node has not finished joining yet");
             } else {

@@ -12,7 +12,7 @@ use super::{
 use crate::Transport as _;
 use bytes::BytesMut;
 use meridian_base::{
-    error::{Error, Reason},
+    error::{Error, ErrorKind},
     feature::Level,
     key::NodeId,
 };
@@ -237,21 +237,21 @@ impl FrameServer {
             let theirs = hello.protocol_version;
             let message =
                 format!("node {from} speaks version {theirs} between nodes, {} speaks {PROTOCOL_VERSION}", self.me);
-            return Err(Error::new(Reason::VersionMismatch, message));
+            return Err(Error::new(ErrorKind::VersionMismatch, message));
         }
         if hello.cluster_id != self.cluster_id {
             let (theirs, ours) = (&hello.cluster_id, &self.cluster_id);
             let message =
                 format!("node {from} belongs to cluster \"{theirs}\", this is node {} of \"{ours}\"", self.me);
-            return Err(Error::new(Reason::ClusterMismatch, message));
+            return Err(Error::new(ErrorKind::ClusterMismatch, message));
         }
         if hello.to != self.me.0 {
             let message = format!("node {from} looks for node {} here, this is node {}", NodeId(hello.to), self.me);
-            return Err(Error::new(Reason::IdentityMismatch, message));
+            return Err(Error::new(ErrorKind::IdentityMismatch, message));
         }
         if from == self.me || from.0 == 0 {
             return Err(Error::new(
-                Reason::IdentityMismatch,
+                ErrorKind::IdentityMismatch,
                 format!("the caller says that it is node {from}; only other nodes can connect to node {}", self.me),
             ));
         }
@@ -261,7 +261,7 @@ impl FrameServer {
         let current = {
             let mut lanes = self.lanes.lock();
             if lanes.len() >= LANES_MAX && !lanes.contains_key(&(from, hello.lane)) {
-                return Err(Error::new(Reason::Overloaded, format!("more than {LANES_MAX} lanes")));
+                return Err(Error::new(ErrorKind::Overloaded, format!("more than {LANES_MAX} lanes")));
             }
             Arc::clone(lanes.entry((from, hello.lane)).or_default())
         };
@@ -271,7 +271,7 @@ impl FrameServer {
         let id = ConnectionId { process: hello.life, number: hello.stream };
         let mut last = current.lock();
         if last.process == id.process && id.number <= last.number {
-            return Err(Error::new(Reason::Unreachable, "a later connection of this lane is open already"));
+            return Err(Error::new(ErrorKind::Unreachable, "a later connection of this lane is open already"));
         }
         *last = id;
         drop(last);
@@ -313,7 +313,7 @@ async fn read_hello(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<interna
 
 /// Fails if `work` takes longer than [`SILENCE_MAX`].
 async fn with_timeout<T>(work: impl Future<Output = io::Result<T>>) -> Result<T, Error> {
-    let failed = |why: &dyn std::fmt::Display| Error::new(Reason::Unreachable, why.to_string());
+    let failed = |why: &dyn std::fmt::Display| Error::new(ErrorKind::Unreachable, why.to_string());
     match timeout(SILENCE_MAX, work).await {
         Ok(done) => done.map_err(|error| failed(&error)),
         Err(_) => Err(failed(&format_args!("nothing has come for {} s", SILENCE_MAX.as_secs()))),

@@ -9,7 +9,7 @@ use super::{
     *,
 };
 use bytes::{Bytes, BytesMut};
-use meridian_base::error::Reason;
+use meridian_base::error::ErrorKind;
 use std::{collections::BTreeMap, net::SocketAddr};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream},
@@ -219,7 +219,7 @@ fn a_restarted_node_is_connected_again() {
         {}
     };
     a.runtime().block_on(async { timeout(SOON, refused).await }).expect("refused at once when down");
-    assert_eq!(a.transport.last_error(B).unwrap().reason, Reason::Unreachable);
+    assert_eq!(a.transport.last_error(B).unwrap().kind(), ErrorKind::Unreachable);
     let b = Node::start("c", B, address.port());
     b.knows(A, a.address);
     a.call_until_answered(B, "two");
@@ -267,9 +267,9 @@ fn nodes_of_other_clusters_and_wrong_addresses_are_refused() {
     let stranger = Node::start("other", NodeId(3), 0);
     stranger.knows(B, b.address);
     a.knows(NodeId(9), b.address);
-    for (node, to, reason, words) in [
-        (&stranger, B, Reason::ClusterMismatch, ["\"other\"", "\"c\""]),
-        (&a, NodeId(9), Reason::IdentityMismatch, ["n9", "n2"]),
+    for (node, to, kind, words) in [
+        (&stranger, B, ErrorKind::ClusterMismatch, ["\"other\"", "\"c\""]),
+        (&a, NodeId(9), ErrorKind::IdentityMismatch, ["n9", "n2"]),
     ] {
         let refused = async {
             loop {
@@ -281,7 +281,7 @@ fn nodes_of_other_clusters_and_wrong_addresses_are_refused() {
             }
         };
         let error = node.runtime().block_on(async { timeout(SOON, refused).await }).expect("refused");
-        assert_eq!(error.reason, reason);
+        assert_eq!(error.kind(), kind);
         assert!(words.iter().all(|word| error.message.contains(word)), "{error}");
     }
     assert!(b.recorder.0.lock().is_empty());
@@ -346,7 +346,7 @@ async fn a_later_connection_replaces_the_earlier_one() {
     let ended = timeout(SOON, read_hello_reply(&mut old)).await.expect("in time");
     assert_eq!(ended.unwrap_err().kind(), io::ErrorKind::UnexpectedEof);
     let (_late, refused) = open(7, 1).await;
-    assert_eq!(refused.unwrap_err().reason, Reason::Unreachable);
+    assert_eq!(refused.unwrap_err().kind(), ErrorKind::Unreachable);
     send(&mut new, "3 new").await;
     arrived(3).await;
     let (mut restarted, _) = open(8, 1).await;
@@ -418,7 +418,7 @@ async fn a_node_of_the_first_release_is_refused_when_the_level_has_been_raised()
     assert_eq!(transport.highest_level(caller), Some(Level::FIRST));
     transport.feature_level().raise(Level::SECOND);
     let refused = Error::from(v1::Error::decode(answer().await.as_slice()).unwrap());
-    assert_eq!(refused.reason, Reason::VersionMismatch);
+    assert_eq!(refused.kind(), ErrorKind::VersionMismatch);
     assert!(refused.message.starts_with(&format!("{caller} runs an older release")), "{refused}");
 }
 
@@ -435,7 +435,7 @@ async fn a_connection_to_an_older_release_ends_when_the_level_has_been_raised() 
     assert_eq!(levels.known_by(B), Some(Level::FIRST));
     levels.cluster.raise(Level::SECOND);
     let refused = connect(&levels, older).await.unwrap().unwrap_err();
-    assert!(refused.reason == Reason::VersionMismatch && refused.message.starts_with("n2 "), "{refused}");
+    assert!(refused.kind() == ErrorKind::VersionMismatch && refused.message.starts_with("n2 "), "{refused}");
     let newer = internal::HelloReply { feature_level: 2 };
     assert_eq!(connect(&levels, newer).await.unwrap_err().kind(), io::ErrorKind::UnexpectedEof, "it was accepted");
     assert_eq!(levels.known_by(B), Some(Level::SECOND));

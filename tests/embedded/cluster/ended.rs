@@ -3,7 +3,7 @@
 use crate::support::{Cluster, eventually, refusal, virtual_time};
 use futures_util::future::join_all;
 use meridian::{
-    client::{Client, Reason},
+    client::{Client, ErrorKind},
     feature::Level,
     key::{NodeId, PartitionId},
     node::{
@@ -62,7 +62,7 @@ async fn the_answers_of_dead_clients_leave_a_full_node_and_the_empty_partitions_
     client.keyspace("jobs").delete("k").await.unwrap();
     sleep(Duration::from_secs(30)).await;
     let full = client.keyspace("default").put("a", "b").await.unwrap_err();
-    assert_eq!(full.reason(), Reason::MemoryFull);
+    assert_eq!(full.kind(), ErrorKind::MemoryFull);
     assert!(full.to_string().contains("answers") && !full.to_string().contains("delete rows"), "{full}");
     let statuses = admin.keyspace("jobs").await.unwrap().statuses;
     assert_eq!(statuses.len(), 4);
@@ -176,9 +176,12 @@ async fn a_node_that_restarts_without_data_is_listed_for_an_hour_and_refused_for
         ..Default::default()
     };
     let refused = refusal(InternodeClient::new(cluster.channel(0).await).resume(resume).await);
-    assert!(refused.reason == Reason::NodeRemoved && refused.message.contains("another data directory"), "{refused}");
+    assert!(
+        refused.kind() == ErrorKind::NodeRemoved && refused.message.contains("another data directory"),
+        "{refused}"
+    );
     let again = admin.set_node_standing(old.id.0, v1::NodeStanding::Leaving, false).await.unwrap_err();
-    assert_eq!(again.reason(), Reason::NodeRemoved, "`node decommission` takes this for success");
+    assert_eq!(again.kind(), ErrorKind::NodeRemoved, "`node decommission` takes this for success");
     assert_eq!(admin.replace_node(old.id.0, false).await.unwrap().standing(), v1::NodeStanding::Removed);
     sleep(MINUTE).await;
     let first = cluster.dev.node(0).unwrap().node().unwrap();

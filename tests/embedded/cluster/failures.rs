@@ -6,7 +6,7 @@ use crate::{
 };
 use futures_util::TryStreamExt as _;
 use meridian::{
-    client::{Outcome, Reason},
+    client::{ErrorKind, Outcome},
     proto::{error_of, v1},
 };
 use std::{collections::BTreeSet, time::Duration};
@@ -105,15 +105,15 @@ async fn the_rest_is_refused_in_time(cluster: &Cluster, kv: &mut KvClient<Channe
         assert!(*took <= REFUSED_WITHIN, "a {what} without a quorum failed only after {took:?}: {error:?}");
     }
     for (error, _) in [&read, &ranged] {
-        assert_eq!((error.reason, error.outcome), (Reason::NoQuorum, None), "{error}");
+        assert_eq!((error.kind(), error.outcome), (ErrorKind::NoQuorum, None), "{error}");
         names_members_and_hint(error, &members);
     }
     // The first write may have been on its way to a follower when that died, so its outcome may be unknown. No later
     // one can.
     let (write, _) = &write;
-    let unknown = first && write.reason == Reason::OutcomeUnknown && write.outcome == Some(Outcome::Unknown);
+    let unknown = first && write.kind() == ErrorKind::OutcomeUnknown && write.outcome == Some(Outcome::Unknown);
     if !unknown {
-        assert_eq!((write.reason, write.outcome), (Reason::NoQuorum, Some(Outcome::NotApplied)), "{write}");
+        assert_eq!((write.kind(), write.outcome), (ErrorKind::NoQuorum, Some(Outcome::NotApplied)), "{write}");
         names_members_and_hint(write, &members);
     }
 }

@@ -2,7 +2,7 @@
 
 use crate::support::{Cluster, equal_digests, eventually, put, virtual_time};
 use meridian::{
-    client::{Client, Reason},
+    client::{Client, ErrorKind},
     key::{NodeId, PartitionId, Replica},
     node::config::NodeConfig,
     proto::v1,
@@ -106,7 +106,7 @@ async fn a_node_leaves_under_load_and_still_hears_the_others() {
     // Three nodes are left for three replicas, so none of them may leave.
     let next = cluster.index_of(cluster.led("rows").await.leader);
     let refused = admin.set_node_standing(cluster.id_of(next), v1::NodeStanding::Leaving, false).await.unwrap_err();
-    assert_eq!(refused.reason(), Reason::NodeNeeded);
+    assert_eq!(refused.kind(), ErrorKind::NodeNeeded);
     assert!(refused.to_string().contains("2 nodes are left"), "{refused}");
 }
 
@@ -195,7 +195,7 @@ mod real_clock {
             .await;
             let other = cluster.id_of((index + 1) % 3);
             let refused = admin.set_node_standing(other, v1::NodeStanding::Draining, false).await.unwrap_err();
-            assert_eq!(refused.reason(), Reason::NodeNeeded, "one at a time: {refused}");
+            assert_eq!(refused.kind(), ErrorKind::NodeNeeded, "one at a time: {refused}");
             cluster.dev.stop_node(index).await;
             cluster.dev.restart(index).await.unwrap();
             cluster.dev.healthy().await.unwrap();

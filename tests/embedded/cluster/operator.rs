@@ -1,7 +1,7 @@
 //! Commands of an operator to nodes.
 
 use crate::support::{Cluster, refusal, virtual_time};
-use meridian::{error::Reason, proto::v1};
+use meridian::{error::ErrorKind, proto::v1};
 
 fn set(node: u64, standing: v1::NodeStanding, dry_run: bool) -> v1::SetNodeStandingRequest {
     v1::SetNodeStandingRequest { node, standing: standing.into(), dry_run }
@@ -37,7 +37,7 @@ async fn a_refusal_names_each_reason_once() {
     cluster.create_even("many", 1 << 20, v1::Layout::Ordered, 24).await;
     let mut admin = cluster.admin(0).await;
     let error = refusal(admin.set_node_standing(set(cluster.id_of(1), v1::NodeStanding::Leaving, false)).await);
-    assert_eq!(error.reason, Reason::NodeNeeded, "{error}");
+    assert_eq!(error.kind(), ErrorKind::NodeNeeded, "{error}");
     assert_eq!(error.message.matches("add a node first").count(), 1, "{error}");
     assert!(error.message.contains("and 15 more partitions"), "of 25 ten are named: {error}");
     cluster.dev.stop().await;

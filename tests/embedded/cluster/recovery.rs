@@ -1,8 +1,8 @@
 //! Recovery of partitions that have lost their quorum for good, after an operator has accepted the loss of data.
 
-use crate::support::{Cluster, equal_digests, eventually, get, increment, level, put, reason, refusal};
+use crate::support::{Cluster, equal_digests, eventually, get, increment, kind_of, level, put, refusal};
 use meridian::{
-    client::Reason,
+    client::ErrorKind,
     key::{PartitionId, ReplicaId},
     proto::v1::{self, Consistency as Level},
 };
@@ -131,7 +131,7 @@ mod real_clock {
         let first = kv.increment(counted.clone()).await.unwrap().into_inner();
         equal_digests(&cluster, id, 3).await;
         let refused = refusal(cluster.admin(0).await.recover_partition(recover(id, true, 0)).await);
-        assert_eq!(refused.reason, Reason::InvalidField);
+        assert_eq!(refused.kind(), ErrorKind::InvalidField);
         assert!(refused.message.contains("are in contact"), "{}", refused.message);
         for n in 0..LATE {
             kv.put(put("rows", &format!("late{n:02}"), "perhaps")).await.unwrap();
@@ -141,7 +141,7 @@ mod real_clock {
         assert!(!at_once.as_ref().is_err_and(|refused| refused.message().contains("are in contact")), "{at_once:?}");
         let mut kv = cluster.kv(left).await;
         eventually("no write", async || {
-            (reason(kv.put(put("rows", "early00", "new")).await) == Reason::NoQuorum).then_some(())
+            (kind_of(kv.put(put("rows", "early00", "new")).await) == ErrorKind::NoQuorum).then_some(())
         })
         .await;
         let survivor = cluster.id_of(left);

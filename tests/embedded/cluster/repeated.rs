@@ -3,7 +3,7 @@
 use crate::support::{Cluster, eventually, put, virtual_time};
 use bytes::Bytes;
 use meridian::{
-    client::{Client, Outcome, Reason},
+    client::{Client, ErrorKind, Outcome},
     env::net,
     proto::v1,
     server::{
@@ -112,7 +112,7 @@ async fn a_split_in_the_middle_whose_answer_is_lost_is_not_repeated() {
     };
     let (answer, ()) = tokio::join!(split, lost);
     let error = answer.unwrap_err();
-    assert_eq!((error.reason(), error.outcome()), (Reason::OutcomeUnknown, Some(Outcome::Unknown)), "{error}");
+    assert_eq!((error.kind(), error.outcome()), (ErrorKind::OutcomeUnknown, Some(Outcome::Unknown)), "{error}");
     assert_eq!(cluster.partitions(KEYSPACE).await.len(), 2);
 }
 

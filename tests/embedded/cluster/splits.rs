@@ -5,7 +5,7 @@ use crate::support::{
 };
 use bytes::Bytes;
 use meridian::{
-    client::Reason,
+    client::ErrorKind,
     placement::limits::MERGE_BYTES_MAX,
     proto::v1::{self, Consistency as Level},
 };
@@ -144,11 +144,11 @@ async fn an_impossible_split_is_refused_with_the_reason() {
         at: Bytes::from_static(at),
     };
     let nothing = refusal(admin.split_partition(split("", 0, b"")).await);
-    assert_eq!((nothing.reason, &*nothing.field), (Reason::InvalidField, "partition"));
+    assert_eq!((nothing.kind(), &*nothing.field), (ErrorKind::InvalidField, "partition"));
     let unknown = refusal(admin.split_partition(split("", 99, b"k")).await);
-    assert_eq!(unknown.reason, Reason::InvalidField);
+    assert_eq!(unknown.kind(), ErrorKind::InvalidField);
     assert!(unknown.message.contains("99"), "{}", unknown.message);
-    assert_eq!(refusal(admin.split_partition(split("none", 0, b"k")).await).reason, Reason::KeyspaceUnknown);
+    assert_eq!(refusal(admin.split_partition(split("none", 0, b"k")).await).kind(), ErrorKind::KeyspaceUnknown);
     let id = cluster.partitions("default").await[0].id;
     let empty = refusal(admin.split_partition(split("", id, b"")).await);
     assert!(empty.message.contains("no two rows"), "{}", empty.message);
@@ -202,7 +202,7 @@ async fn an_impossible_merge_is_refused_with_the_reason() {
     ];
     for (partition, with, why) in cases {
         let refused = refusal(admin.merge_partition(v1::MergePartitionRequest { partition, with }).await);
-        assert_eq!(refused.reason, Reason::InvalidField);
+        assert_eq!(refused.kind(), ErrorKind::InvalidField);
         assert!(refused.message.contains(why), "{}", refused.message);
     }
     let mut kv = cluster.kv(0).await;

@@ -2,7 +2,7 @@
 
 use crate::support::{Cluster, PATIENCE, eventually, refusal, virtual_time};
 use meridian::{
-    client::Reason,
+    client::ErrorKind,
     env::spawn,
     feature::Level,
     proto::{
@@ -57,7 +57,7 @@ async fn a_new_cluster_begins_at_the_newest_level() {
     assert_eq!(status(&cluster, 0).await.feature_level, LATEST);
     let request = v1::InitRequest { replicas: 1, feature_level: 9 };
     let error = refusal(cluster.admin(0).await.init(request).await);
-    assert_eq!((error.reason, error.field.as_ref()), (Reason::InvalidField, "feature_level"));
+    assert_eq!((error.kind(), error.field.as_ref()), (ErrorKind::InvalidField, "feature_level"));
     cluster.dev.stop().await;
 }
 
@@ -100,8 +100,8 @@ mod real_clock {
         let lowered = client.admin().set_replicas("default", 1).await.unwrap_err();
         let placed = client.admin().set_leader_zones("default", &["a".to_owned()]).await.unwrap_err();
         assert_eq!(
-            [past.reason(), altered.reason(), lowered.reason(), placed.reason()],
-            [Reason::VersionMismatch; 4],
+            [past.kind(), altered.kind(), lowered.kind(), placed.kind()],
+            [ErrorKind::VersionMismatch; 4],
             "older nodes could not read the entries"
         );
 
@@ -112,7 +112,7 @@ mod real_clock {
         }
         let mut node = InternodeClient::new(cluster.channel(0).await);
         let refused = refusal(node.join(join(0)).await);
-        assert_eq!(refused.reason, Reason::VersionMismatch);
+        assert_eq!(refused.kind(), ErrorKind::VersionMismatch);
         assert!(refused.message.starts_with("127.0.0.1:9 runs an older release"), "{refused}");
         assert_eq!(status(&cluster, 0).await.nodes.len(), 3, "it has not joined");
 

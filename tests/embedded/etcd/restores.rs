@@ -8,7 +8,7 @@ use crate::support::{Cluster, PATIENCE, eventually, virtual_time};
 use futures_util::future::BoxFuture;
 use meridian::{
     backup::{self, BackupError, Connected, CreateOptions, Manifest, Progress, RestoreOptions, Restored, Target},
-    error::{Error, Reason},
+    error::{Error, ErrorKind},
     etcd::{Method, pb},
     node::config::{Limits, NodeConfig},
     proto::{
@@ -215,7 +215,7 @@ async fn a_copy_has_the_large_rows_of_the_store_or_names_them() {
     Saved::of(&small).await;
 
     let Err(BackupError::Cluster(error)) = saved.restore(&small, "copy", false).await else { panic!("no refusal") };
-    assert!(matches!(error.reason, Reason::KeyTooLarge | Reason::ValueTooLarge), "{error}");
+    assert!(matches!(error.kind(), ErrorKind::KeyTooLarge | ErrorKind::ValueTooLarge), "{error}");
     for part in ["of copy and 1 more", "limits.key_bytes_max to 5000 and limits.value_bytes_max to 1200004", "-_etcd"] {
         assert!(error.message.contains(part), "{error}");
     }

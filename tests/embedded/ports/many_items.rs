@@ -4,7 +4,7 @@ use crate::etcd::support::{Caller, with_port};
 use crate::support::{Cluster, get, refusal, virtual_time};
 use futures_util::{StreamExt as _, stream};
 use meridian::{
-    error::{Outcome, Reason},
+    error::{ErrorKind, Outcome},
     etcd::{Fault, pb},
     proto::{
         batch::Requests,
@@ -20,7 +20,7 @@ async fn each_port_refuses_them_before_it_decodes_them() {
 
     let batch = v1::BatchRequest { items: vec![v1::BatchItem::default(); 20_000], ..Default::default() };
     let error = refusal(cluster.kv(0).await.write(batch).await);
-    assert_eq!((error.reason, error.outcome), (Reason::BatchTooLarge, Some(Outcome::NotApplied)));
+    assert_eq!((error.kind(), error.outcome), (ErrorKind::BatchTooLarge, Some(Outcome::NotApplied)));
     assert!(error.message.contains("too many items, the limit is 1000"), "{error}");
 
     let error = cluster.client().await.admin().diagnose(&vec![1; 300_000]).await.unwrap_err();

@@ -6,7 +6,7 @@ use crate::{
 };
 use bytes::Bytes;
 use meridian::{
-    client::{Client, Reason},
+    client::{Client, ErrorKind},
     env::net,
     node::{
         Partition,
@@ -69,7 +69,7 @@ async fn a_client_that_reaches_no_node_learns_the_reason_for_each_endpoint() {
         builder.refused_deadline(Duration::ZERO).connect()
     };
     let error = connect(&[&frozen[0], &dead[0]]).await.unwrap_err();
-    assert_eq!(error.reason(), Reason::Unreachable);
+    assert_eq!(error.kind(), ErrorKind::Unreachable);
     let silent = format!("{}: no answer within", frozen[0]);
     assert!(error.message().contains(&silent) && error.message().contains(&refused), "{error}");
     // Both endpoints have answered, so the client does not wait until the deadline.
@@ -207,7 +207,7 @@ mod real_clock {
         let mut kv = cluster.kv(last).await;
         eventually("a partition without a quorum", async || {
             let error = kv.get(get("rows", "a", None)).await.expect_err("two of its three members are dead");
-            (error_of(&error).reason == Reason::NoQuorum).then_some(())
+            (error_of(&error).kind() == ErrorKind::NoQuorum).then_some(())
         })
         .await;
         for index in cluster.running() {

@@ -1,9 +1,9 @@
 //! What the nodes do for clients that do not follow the map, as those for Go, TypeScript and Java.
 
-use crate::support::{Cluster, PATIENCE, eventually, get, increment, put, reason, refusal, scan, virtual_time};
+use crate::support::{Cluster, PATIENCE, eventually, get, increment, kind_of, put, refusal, scan, virtual_time};
 use futures_util::{StreamExt as _, stream};
 use meridian::{
-    error::Reason,
+    error::ErrorKind,
     proto::{
         batch::Requests,
         stream::HEARTBEATS_HEADER,
@@ -37,7 +37,7 @@ async fn each_node_names_the_leader_of_each_range() {
             assert!(leaders.addresses.contains_key(&range.node));
         }
         assert!(!leaders.hashed);
-        assert_eq!(reason(topology.list_leaders(ask("_leases")).await), Reason::KeyspaceUnknown);
+        assert_eq!(kind_of(topology.list_leaders(ask("_leases")).await), ErrorKind::KeyspaceUnknown);
     }
 }
 
@@ -90,8 +90,8 @@ async fn an_increment_with_a_ttl_needs_the_feature_level_in_one_partition_and_in
     let items = ["a", "z"].map(|key| v1::BatchItem { op: Some(batch_item::Op::Increment(count(key))) }).into();
     let both = v1::BatchRequest { keyspace: "rows".into(), items, atomic: true, ..Default::default() };
     let mut kv = cluster.kv(0).await;
-    assert_eq!(reason(kv.increment(count("a")).await), Reason::VersionMismatch);
-    assert_eq!(reason(kv.write(both.clone()).await), Reason::VersionMismatch);
+    assert_eq!(kind_of(kv.increment(count("a")).await), ErrorKind::VersionMismatch);
+    assert_eq!(kind_of(kv.write(both.clone()).await), ErrorKind::VersionMismatch);
 
     cluster.admin(0).await.raise_feature_level(v1::RaiseFeatureLevelRequest::default()).await.unwrap();
     let mut topology = cluster.topology(0).await;

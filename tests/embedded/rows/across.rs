@@ -1,8 +1,8 @@
 //! Transactions and atomic batches over several partitions and keyspaces.
 
-use crate::support::{Cluster, PATIENCE, eventually, increment, put, reason, virtual_time};
+use crate::support::{Cluster, PATIENCE, eventually, increment, kind_of, put, virtual_time};
 use meridian::{
-    client::{Client, Consistency, ErrorKind, Expected, Outcome, Reason, Row, Transaction},
+    client::{Client, Consistency, ErrorKind, Expected, Outcome, Row, Transaction},
     key::{Layout, Span},
     kv,
     node::Node,
@@ -86,7 +86,7 @@ async fn conditions_ranges_and_locks_count_wherever_their_rows_lie() {
     assert!(!rows.batch().put("a", "2").put_when("z", Expected::Absent, "2").atomic().await.unwrap().applied);
     rows.put("y", "text").await.unwrap();
     let refused = rows.batch().put("a", "2").increment("y", 1).atomic().await.unwrap_err();
-    assert_eq!((refused.reason(), refused.outcome()), (Reason::NotANumber, Some(Outcome::NotApplied)));
+    assert_eq!((refused.kind(), refused.outcome()), (ErrorKind::NotANumber, Some(Outcome::NotApplied)));
 
     // A row appears in the range during the first run.
     let count = async |t: Transaction| {
@@ -136,16 +136,16 @@ async fn a_repeated_request_is_applied_once_through_any_node_and_after_a_merge()
     assert_eq!(number(client.keyspace("two").get("a").await.unwrap()), 1);
 
     for (keyspace, expected) in [
-        ("numbers", Reason::KeyOutOfDomain),
-        ("missing", Reason::KeyspaceUnknown),
-        ("_leases", Reason::KeyspaceUnknown),
+        ("numbers", ErrorKind::KeyOutOfDomain),
+        ("missing", ErrorKind::KeyspaceUnknown),
+        ("_leases", ErrorKind::KeyspaceUnknown),
     ] {
         let write = |keyspace: &str| v1::KeyedItem {
             keyspace: keyspace.into(),
             item: Some(v1::BatchItem { op: Some(batch_item::Op::Put(put("", "k", "v"))) }),
         };
         let transaction = v1::TransactRequest { writes: vec![write("two"), write(keyspace)], ..Default::default() };
-        assert_eq!(reason(cluster.kv(0).await.transact(transaction.clone()).await), expected);
+        assert_eq!(kind_of(cluster.kv(0).await.transact(transaction.clone()).await), expected);
         // The leader does not rely on the checks of a router.
         let (partition, transaction) = (cluster.led("two").await, Some(transaction));
         let routed =
@@ -244,7 +244,7 @@ mod real_clock {
             Ok(())
         };
         let refused = client.transaction(both).await.unwrap_err();
-        assert_eq!((refused.reason(), refused.outcome()), (Reason::NoQuorum, Some(Outcome::NotApplied)));
+        assert_eq!((refused.kind(), refused.outcome()), (ErrorKind::NoQuorum, Some(Outcome::NotApplied)));
 
         cluster.dev.restart(index).await.unwrap();
         assert_eq!(rows.increment("locked", 1).await.unwrap().number, Some(2), "the anchor has never prepared");

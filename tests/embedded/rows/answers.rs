@@ -3,7 +3,7 @@
 use crate::support::{Cluster, PATIENCE, eventually, get, refusal, scan, virtual_time};
 use bytes::Bytes;
 use meridian::{
-    client::{Outcome, Reason},
+    client::{ErrorKind, Outcome},
     error::Error,
     node::config::{BudgetSettings, Limits, NodeConfig},
     proto::{
@@ -47,7 +47,7 @@ async fn many_large_rows_are_refused_or_answered_in_parts() {
     let mut kv = cluster.kv(0).await;
     let the_same = v1::BatchGetRequest { keys: vec![name(0).into(); 1_000], ..Default::default() };
     let refused = refusal(kv.batch_get(the_same).await);
-    assert_eq!((refused.reason, refused.field.as_ref()), (Reason::BatchTooLarge, "keys"));
+    assert_eq!((refused.kind(), refused.field.as_ref()), (ErrorKind::BatchTooLarge, "keys"));
     assert!(refused.message.contains("4193280 is the limit of one answer"), "{refused}");
 
     // A partial answer contains as many rows as fit. The client asks again for the others.
@@ -98,7 +98,7 @@ async fn a_batch_deletes_no_row_that_it_cannot_return() {
         ..Default::default()
     };
     let refused = refusal(kv.write(batch(0..5, true)).await);
-    assert_eq!((refused.reason, refused.outcome), (Reason::BatchTooLarge, Some(Outcome::NotApplied)));
+    assert_eq!((refused.kind(), refused.outcome), (ErrorKind::BatchTooLarge, Some(Outcome::NotApplied)));
     let count = async |cluster: &Cluster| cluster.client().await.keyspace("default").count(..).await.unwrap();
     assert_eq!(count(&cluster).await, 16);
     let written = |reply: &v1::BatchReply| {
@@ -117,7 +117,7 @@ async fn a_batch_deletes_no_row_that_it_cannot_return() {
     let items = written(&reply);
     assert_eq!(items.iter().filter(|item| **item == Ok(MB)).count(), 4);
     for error in items.iter().filter_map(|item| item.as_ref().err()) {
-        assert_eq!((error.reason, error.outcome), (Reason::BatchTooLarge, Some(Outcome::NotApplied)), "{error}");
+        assert_eq!((error.kind(), error.outcome), (ErrorKind::BatchTooLarge, Some(Outcome::NotApplied)), "{error}");
     }
     assert_eq!(count(&cluster).await, 8);
 
@@ -156,7 +156,7 @@ async fn answers_that_clients_do_not_read_are_limited_by_a_budget() {
         kv.get(get_of(0)).await.err()
     })
     .await;
-    assert_eq!(error_of(&refused).reason, Reason::Overloaded);
+    assert_eq!(error_of(&refused).kind(), ErrorKind::Overloaded);
     let (used, _) = node.response_budget().used();
     assert!(used <= BUDGET + 4 * MESSAGE_BYTES_MAX as u64, "{used} bytes wait");
     assert_eq!(default.get("small").await.unwrap().unwrap().value, "v", "others are served");
@@ -202,7 +202,7 @@ async fn a_forwarded_batch_read_waits_for_room_only_if_its_answer_is_large() {
     let unread = node.response_budget().count(vec![0; BUDGET as usize].into());
     let found = kv.batch_get(get("small")).await.unwrap().into_inner().items;
     assert_eq!(found.iter().map(|item| item.found).collect::<Vec<_>>(), [true, false]);
-    assert_eq!(refusal(kv.batch_get(get("large")).await).reason, Reason::Overloaded);
+    assert_eq!(refusal(kv.batch_get(get("large")).await).kind(), ErrorKind::Overloaded);
     drop(unread);
     let found = kv.batch_get(get("large")).await.unwrap().into_inner().items;
     assert_eq!(found[0].row.as_ref().unwrap().value.len(), 100_000);
@@ -223,9 +223,9 @@ async fn configured_batch_limits_apply_in_every_layer() {
         assert!(kv.write(batch(3_000, 1, atomic)).await.unwrap().into_inner().applied);
         assert!(kv.write(batch(9, 1 << 20, atomic)).await.unwrap().into_inner().applied);
         let refused = refusal(kv.write(batch(3_001, 1, atomic)).await);
-        assert_eq!((refused.reason, refused.outcome), (Reason::BatchTooLarge, Some(Outcome::NotApplied)));
+        assert_eq!((refused.kind(), refused.outcome), (ErrorKind::BatchTooLarge, Some(Outcome::NotApplied)));
         // Larger than the largest message that the node reads.
         let refused = refusal(kv.write(batch(12, 1 << 20, atomic)).await);
-        assert_eq!((refused.reason, refused.outcome), (Reason::BatchTooLarge, Some(Outcome::NotApplied)));
+        assert_eq!((refused.kind(), refused.outcome), (ErrorKind::BatchTooLarge, Some(Outcome::NotApplied)));
     }
 }

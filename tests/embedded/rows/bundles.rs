@@ -1,9 +1,9 @@
 //! Requests that arrive on their own share bundles, and each still gets its own answer.
 
-use crate::support::{Cluster, get, increment, put, reason, text, virtual_time};
+use crate::support::{Cluster, get, increment, kind_of, put, text, virtual_time};
 use futures_util::future::join_all;
 use meridian::{
-    error::Reason,
+    error::ErrorKind,
     proto::{
         batch::Requests,
         v1::{self, reply, request},
@@ -20,7 +20,7 @@ async fn calls_of_many_connections_get_their_own_answers_and_errors_through_any_
     let call = async |n: usize| {
         let mut kv = connections[n % connections.len()].clone();
         if n.is_multiple_of(5) {
-            assert_eq!(reason(kv.increment(increment("default", "text", 1)).await), Reason::NotANumber);
+            assert_eq!(kind_of(kv.increment(increment("default", "text", 1)).await), ErrorKind::NotANumber);
         }
         let (key, value) = (format!("row/{n}"), format!("value {n}"));
         kv.put(put("default", &key, &value)).await.unwrap();

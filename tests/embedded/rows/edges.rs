@@ -1,12 +1,12 @@
 //! Edge cases, each with its documented answer.
 
 use crate::support::{
-    Cluster, between, eventually, get, increment, keys_of, level, pages, put, reason, refusal, scan, virtual_time,
+    Cluster, between, eventually, get, increment, keys_of, kind_of, level, pages, put, refusal, scan, virtual_time,
 };
 use bytes::Bytes;
 use meridian::{
     client::{
-        Outcome, Reason,
+        ErrorKind, Outcome,
         token::{Seen, SessionToken},
     },
     error::Error,
@@ -26,8 +26,8 @@ async fn three() -> (Cluster, KvClient<Channel>, AdminClient<Channel>) {
 }
 
 #[track_caller]
-fn assert_not_applied(error: &Error, reason: Reason) {
-    assert_eq!((error.reason, error.outcome), (reason, Some(Outcome::NotApplied)), "{error}");
+fn assert_not_applied(error: &Error, kind: ErrorKind) {
+    assert_eq!((error.kind(), error.outcome), (kind, Some(Outcome::NotApplied)), "{error}");
 }
 
 fn put_bytes(key: impl Into<Bytes>, value: impl Into<Bytes>) -> v1::PutRequest {
@@ -74,24 +74,24 @@ async fn keys_of_4_kib_and_values_of_1_mib_fit_and_one_byte_more_is_refused() {
     let page = kv.scan(scan("", between((&key, true), (&key, true)))).await.unwrap().into_inner();
     assert_eq!(page.rows.len(), 1, "the longest key may be a bound");
     let refused = refusal(kv.put(put_bytes(long.clone(), "v")).await);
-    assert_not_applied(&refused, Reason::KeyTooLarge);
+    assert_not_applied(&refused, ErrorKind::KeyTooLarge);
     assert_eq!(&*refused.field, "key");
     assert!(refused.metadata.iter().any(|(name, value)| name == "limit" && value == "4096"), "{refused:?}");
-    assert_eq!(reason(kv.get(get_bytes(long.clone())).await), Reason::KeyTooLarge);
+    assert_eq!(kind_of(kv.get(get_bytes(long.clone())).await), ErrorKind::KeyTooLarge);
     let delete = v1::DeleteRequest { key: long.clone().into(), ..Default::default() };
-    assert_not_applied(&refusal(kv.delete(delete).await), Reason::KeyTooLarge);
+    assert_not_applied(&refusal(kv.delete(delete).await), ErrorKind::KeyTooLarge);
     let add = v1::IncrementRequest { key: long.clone().into(), delta: 1, ..Default::default() };
-    assert_not_applied(&refusal(kv.increment(add).await), Reason::KeyTooLarge);
+    assert_not_applied(&refusal(kv.increment(add).await), ErrorKind::KeyTooLarge);
     let refused = refusal(kv.put(put_bytes("k", large.clone())).await);
-    assert_not_applied(&refused, Reason::ValueTooLarge);
+    assert_not_applied(&refused, ErrorKind::ValueTooLarge);
     assert!(refused.metadata.iter().any(|(name, value)| name == "limit" && value == "1048576"), "{refused:?}");
     assert!(!kv.get(get_bytes("k")).await.unwrap().into_inner().found);
     // The library says the same.
     let rows = cluster.client().await.keyspace("default");
     let refused = rows.put(&long[..], "v").await.unwrap_err();
-    assert_eq!((refused.reason(), refused.outcome()), (Reason::KeyTooLarge, Some(Outcome::NotApplied)));
+    assert_eq!((refused.kind(), refused.outcome()), (ErrorKind::KeyTooLarge, Some(Outcome::NotApplied)));
     assert!(!refused.is_retryable() && !refused.maybe_applied());
-    assert_eq!(rows.put("k", &large[..]).await.unwrap_err().reason(), Reason::ValueTooLarge);
+    assert_eq!(rows.put("k", &large[..]).await.unwrap_err().kind(), ErrorKind::ValueTooLarge);
     assert_eq!(rows.get(&key[..]).await.unwrap().unwrap().value.len(), 1 << 20);
 }
 
@@ -102,16 +102,20 @@ async fn inverted_ranges_are_refused_and_equal_or_empty_ones_are_empty() {
     kv.put(put("", "b", "v")).await.unwrap();
     let inverted = between((b"c", true), (b"a", true));
     let error = refusal(kv.scan(scan("", inverted.clone())).await);
-    assert_eq!((error.reason, &*error.field), (Reason::RangeInverted, "range"));
+    assert_eq!((error.kind(), &*error.field), (ErrorKind::RangeInverted, "range"));
     assert!(error.message.contains('c') && error.message.contains('a'), "both ends are shown: {error}");
     let backwards = v1::ScanRequest { order: v1::Order::Descending as i32, ..scan("", inverted.clone()) };
-    assert_eq!(reason(kv.scan(backwards).await), Reason::RangeInverted, "descending does not turn the bounds round");
+    assert_eq!(
+        kind_of(kv.scan(backwards).await),
+        ErrorKind::RangeInverted,
+        "descending does not turn the bounds round"
+    );
     let stream = pages(&mut kv, scan("", inverted.clone())).await.unwrap_err();
-    assert_eq!(error_of(&stream).reason, Reason::RangeInverted);
+    assert_eq!(error_of(&stream).kind(), ErrorKind::RangeInverted);
     let count = v1::CountRequest { range: inverted.clone(), ..Default::default() };
-    assert_eq!(reason(kv.count(count).await), Reason::RangeInverted);
+    assert_eq!(kind_of(kv.count(count).await), ErrorKind::RangeInverted);
     let delete = v1::DeleteRangeRequest { range: inverted, ..Default::default() };
-    assert_not_applied(&refusal(kv.delete_range(delete).await), Reason::RangeInverted);
+    assert_not_applied(&refusal(kv.delete_range(delete).await), ErrorKind::RangeInverted);
     for (range, want) in [
         (between((b"b", true), (b"b", true)), 1),
         (between((b"b", true), (b"b", false)), 0),
@@ -147,12 +151,12 @@ async fn negative_integers_and_integers_outside_of_the_domain_are_refused_at_the
         for key in [&(-1_i64).to_be_bytes()[..], &(-1_i32).to_be_bytes(), b"7", b"", &[0; 9]] {
             let key = Bytes::copy_from_slice(key);
             let put = v1::PutRequest { keyspace: keyspace.into(), key: key.clone(), ..Default::default() };
-            assert_not_applied(&refusal(kv.put(put).await), Reason::KeyOutOfDomain);
+            assert_not_applied(&refusal(kv.put(put).await), ErrorKind::KeyOutOfDomain);
             let get = v1::GetRequest { keyspace: keyspace.into(), key: key.clone(), options: None };
-            assert_eq!(reason(kv.get(get).await), Reason::KeyOutOfDomain);
+            assert_eq!(kind_of(kv.get(get).await), ErrorKind::KeyOutOfDomain);
             if !key.is_empty() {
                 let range = between((&key, true), (&[0xff; 9], true));
-                assert_eq!(reason(kv.scan(scan(keyspace, range)).await), Reason::KeyOutOfDomain);
+                assert_eq!(kind_of(kv.scan(scan(keyspace, range)).await), ErrorKind::KeyOutOfDomain);
             }
         }
     }
@@ -165,18 +169,18 @@ async fn negative_integers_and_integers_outside_of_the_domain_are_refused_at_the
     // In the library keys are u64: a negative number does not compile, and the largest ones are refused.
     let small = cluster.client().await.integer_keyspace("small");
     small.put(999, "last").await.unwrap();
-    assert_eq!(small.put(1_000, "M").await.unwrap_err().reason(), Reason::KeyOutOfDomain);
+    assert_eq!(small.put(1_000, "M").await.unwrap_err().kind(), ErrorKind::KeyOutOfDomain);
     let wrapped = (-1_i64).cast_unsigned();
-    assert_eq!(small.get(wrapped).await.unwrap_err().reason(), Reason::KeyOutOfDomain);
+    assert_eq!(small.get(wrapped).await.unwrap_err().kind(), ErrorKind::KeyOutOfDomain);
     let top = cluster.client().await.integer_keyspace("full");
     top.put(u64::MAX - 1, "the largest key there can be").await.unwrap();
     assert_eq!(top.scan(u64::MAX - 1..).await.unwrap().len(), 1);
     // A handle of the wrong kind is an error, not a panic.
     let raw = cluster.client().await.keyspace("small");
-    assert_eq!(raw.put("abc", "v").await.unwrap_err().reason(), Reason::KeyOutOfDomain);
+    assert_eq!(raw.put("abc", "v").await.unwrap_err().kind(), ErrorKind::KeyOutOfDomain);
     cluster.client().await.keyspace("default").put("text", "v").await.unwrap();
     let wrong = cluster.client().await.integer_keyspace("default");
-    assert_eq!(wrong.scan(..).await.unwrap_err().reason(), Reason::KeyOutOfDomain);
+    assert_eq!(wrong.scan(..).await.unwrap_err().kind(), ErrorKind::KeyOutOfDomain);
 }
 
 #[tokio::test(start_paused = true)]
@@ -186,20 +190,20 @@ async fn unknown_keyspaces_and_reserved_names_are_refused_by_name() {
     let (_cluster, mut kv, mut admin) = three().await;
     for name in ["nobody", "_driver", "DEFAULT", "a b"] {
         let refused = refusal(kv.get(get(name, "k", None)).await);
-        assert_eq!((refused.reason, &*refused.field), (Reason::KeyspaceUnknown, "keyspace"), "{name}: {refused}");
-        assert_not_applied(&refusal(kv.put(put(name, "k", "v")).await), Reason::KeyspaceUnknown);
-        assert_eq!(reason(kv.scan(scan(name, None)).await), Reason::KeyspaceUnknown, "{name}");
+        assert_eq!((refused.kind(), &*refused.field), (ErrorKind::KeyspaceUnknown, "keyspace"), "{name}: {refused}");
+        assert_not_applied(&refusal(kv.put(put(name, "k", "v")).await), ErrorKind::KeyspaceUnknown);
+        assert_eq!(kind_of(kv.scan(scan(name, None)).await), ErrorKind::KeyspaceUnknown, "{name}");
         let show = v1::GetKeyspaceRequest { name: name.into() };
-        assert_eq!(reason(admin.get_keyspace(show).await), Reason::KeyspaceUnknown, "{name}");
+        assert_eq!(kind_of(admin.get_keyspace(show).await), ErrorKind::KeyspaceUnknown, "{name}");
     }
     let long = "x".repeat(65);
     for name in ["_mine", "_driver", "", "1st", "Upper", "with space", "ä", "-x", &long] {
         let create = v1::CreateKeyspaceRequest { name: name.into(), ..Default::default() };
-        assert_eq!(reason(admin.create_keyspace(create).await), Reason::NameInvalid, "{name:?}");
+        assert_eq!(kind_of(admin.create_keyspace(create).await), ErrorKind::NameInvalid, "{name:?}");
     }
     for name in ["default", "_driver"] {
         let drop = v1::DropKeyspaceRequest { name: name.into(), now: false };
-        assert_eq!(reason(admin.drop_keyspace(drop).await), Reason::NameInvalid, "{name}");
+        assert_eq!(kind_of(admin.drop_keyspace(drop).await), ErrorKind::NameInvalid, "{name}");
     }
     let drop = |name: &str| v1::DropKeyspaceRequest { name: name.into(), now: false };
     assert!(!admin.drop_keyspace(drop("nobody")).await.unwrap().into_inner().dropped);
@@ -207,9 +211,9 @@ async fn unknown_keyspaces_and_reserved_names_are_refused_by_name() {
     assert!(admin.create_keyspace(create.clone()).await.unwrap().into_inner().created);
     assert!(!admin.create_keyspace(create.clone()).await.unwrap().into_inner().created, "the same again: the same");
     let other = v1::CreateKeyspaceRequest { layout: v1::Layout::Hashed as i32, ..create };
-    assert_eq!(reason(admin.create_keyspace(other).await), Reason::KeyspaceExists);
+    assert_eq!(kind_of(admin.create_keyspace(other).await), ErrorKind::KeyspaceExists);
     assert!(admin.drop_keyspace(drop("brief")).await.unwrap().into_inner().dropped);
-    assert_eq!(reason(kv.get(get("brief", "k", None)).await), Reason::KeyspaceUnknown, "dropped is gone");
+    assert_eq!(kind_of(kv.get(get("brief", "k", None)).await), ErrorKind::KeyspaceUnknown, "dropped is gone");
 }
 
 #[tokio::test(start_paused = true)]
@@ -230,7 +234,7 @@ async fn more_replicas_than_nodes_work_with_a_warning() {
     assert!(status.partitions_underreplicated.contains(&shown.partitions[0].id), "the status says what is missing");
     let many = v1::CreateKeyspaceRequest { name: "wider".into(), ..create(10) };
     let refused = refusal(admin.create_keyspace(many).await);
-    assert_eq!((refused.reason, &*refused.field), (Reason::InvalidField, "replicas"), "{refused}");
+    assert_eq!((refused.kind(), &*refused.field), (ErrorKind::InvalidField, "replicas"), "{refused}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -239,11 +243,11 @@ async fn a_deadline_already_past_applies_nothing_and_says_so() {
     let (cluster, mut kv, _) = three().await;
     let rows = cluster.client().await.keyspace("default");
     let late = rows.put("late", "v").deadline(Duration::ZERO).await.unwrap_err();
-    assert_eq!((late.reason(), late.outcome()), (Reason::DeadlineExceeded, Some(Outcome::NotApplied)));
+    assert_eq!((late.kind(), late.outcome()), (ErrorKind::DeadlineExceeded, Some(Outcome::NotApplied)));
     let late = rows.get("late").deadline(Duration::ZERO).await.unwrap_err();
-    assert_eq!((late.reason(), late.outcome()), (Reason::DeadlineExceeded, None));
+    assert_eq!((late.kind(), late.outcome()), (ErrorKind::DeadlineExceeded, None));
     let late = rows.scan(..).deadline(Duration::ZERO).await.unwrap_err();
-    assert_eq!(late.reason(), Reason::DeadlineExceeded);
+    assert_eq!(late.kind(), ErrorKind::DeadlineExceeded);
     times_out_in_plain_grpc(&mut kv, "0m").await;
 }
 
@@ -275,7 +279,7 @@ async fn unknown_enum_values_never_give_a_weaker_answer() {
     {
         let options = Some(options);
         let read = refusal(kv.get(get("", "k", options.clone())).await);
-        assert_eq!((read.reason, &*read.field), (Reason::InvalidField, field));
+        assert_eq!((read.kind(), &*read.field), (ErrorKind::InvalidField, field));
         let many = v1::BatchGetRequest { keys: vec!["k".into()], options: options.clone(), ..Default::default() };
         assert_eq!(refusal(kv.batch_get(many).await).field, field);
         let page = v1::ScanRequest { options: options.clone(), ..scan("", None) };
@@ -287,7 +291,7 @@ async fn unknown_enum_values_never_give_a_weaker_answer() {
         let partition = cluster.led("default").await;
         let mut pipe = cluster.pipe(0).await;
         let routed = pipe.get(partition.id, get("", "k", options)).await.unwrap_err();
-        assert_eq!((&*routed.reason, &*routed.field), (Reason::InvalidField.as_str(), field));
+        assert_eq!((&*routed.reason, &*routed.field), (ErrorKind::InvalidField.as_str(), field));
     }
     let order = v1::ScanRequest { order: 77, ..scan("", None) };
     assert_eq!(refusal(kv.scan(order).await).field, "order");
@@ -296,7 +300,7 @@ async fn unknown_enum_values_never_give_a_weaker_answer() {
     // A condition that only later releases know must not count as "no condition".
     let condition = Some(v1::Condition { must: None });
     let refused = refusal(kv.put(v1::PutRequest { condition, ..put("", "k", "weaker") }).await);
-    assert_not_applied(&refused, Reason::InvalidField);
+    assert_not_applied(&refused, ErrorKind::InvalidField);
     let create = v1::CreateKeyspaceRequest { name: "odd".into(), ..Default::default() };
     let kind = v1::CreateKeyspaceRequest { keys: 77, ..create.clone() };
     assert_eq!(refusal(admin.create_keyspace(kind).await).field, "keys");
@@ -315,7 +319,7 @@ async fn a_damaged_message_ends_its_stream_with_the_reason() {
     let mut replies =
         kv.pipeline(tokio_stream::once(Requests::of_pieces(vec![bytes.into()]))).await.unwrap().into_inner();
     let refused = error_of(&replies.message().await.unwrap_err());
-    assert_eq!((refused.reason, &*refused.field), (Reason::InvalidField, "requests"), "{refused}");
+    assert_eq!((refused.kind(), &*refused.field), (ErrorKind::InvalidField, "requests"), "{refused}");
     kv.put(put("", "k", "v")).await.unwrap();
     assert!(!kv.get(get("", "first", None)).await.unwrap().into_inner().found, "nothing of the message is done");
 }
@@ -332,15 +336,15 @@ async fn requests_in_one_message_succeed_and_fail_independently() {
     let increment = Op::Increment(increment("halves", "a", 1));
     let ops = vec![put("a"), put(&long), put("z"), increment, put("b")];
     let written = pipe.send_all(lower.id, ops).await;
-    let refused = |answer: &Result<reply::Result, v1::Error>, reason: Reason| {
+    let refused = |answer: &Result<reply::Result, v1::Error>, kind: ErrorKind| {
         let error = Error::from(answer.clone().unwrap_err());
-        assert_not_applied(&error, reason);
+        assert_not_applied(&error, kind);
     };
     assert!(matches!(&written[0], Ok(reply::Result::Write(reply)) if reply.applied), "{:?}", written[0]);
-    refused(&written[1], Reason::KeyTooLarge);
-    refused(&written[2], Reason::WrongPartition);
+    refused(&written[1], ErrorKind::KeyTooLarge);
+    refused(&written[2], ErrorKind::WrongPartition);
     // It comes after the put in the same message, so it finds the value of that put.
-    refused(&written[3], Reason::NotANumber);
+    refused(&written[3], ErrorKind::NotANumber);
     assert!(matches!(&written[4], Ok(reply::Result::Write(reply)) if reply.applied), "{:?}", written[4]);
     // Both writes are in one log entry. So a session that has seen one has seen the other.
     let seen = |answer: &Result<reply::Result, v1::Error>| {
@@ -360,8 +364,8 @@ async fn requests_in_one_message_succeed_and_fail_independently() {
         other => panic!("{other:?}"),
     };
     assert_eq!(found(&read[0]).unwrap(), "b");
-    assert_eq!(read[1].as_ref().unwrap_err().reason, Reason::KeyTooLarge.as_str());
-    assert_eq!(read[2].as_ref().unwrap_err().reason, Reason::WrongPartition.as_str());
+    assert_eq!(read[1].as_ref().unwrap_err().reason, ErrorKind::KeyTooLarge.as_str());
+    assert_eq!(read[2].as_ref().unwrap_err().reason, ErrorKind::WrongPartition.as_str());
     assert_eq!(found(&read[3]), None);
     assert_eq!(found(&read[4]).unwrap(), "a");
 }
@@ -380,7 +384,7 @@ async fn below_feature_level_3_an_atomic_batch_over_two_partitions_is_refused_an
     let mut kv = cluster.kv(0).await;
     cluster.create_split("two", &["m"], 3).await;
     let refused = refusal(kv.write(batch("two", &["a", "b", "z"], true)).await);
-    assert_not_applied(&refused, Reason::CrossPartition);
+    assert_not_applied(&refused, ErrorKind::CrossPartition);
     let split = refused.metadata.iter().find(|(name, _)| name == "split").map(|(_, split)| split.clone()).unwrap();
     for partition in cluster.partitions("two").await {
         assert!(split.contains(&partition.id.to_string()), "partition {} is not in {split}", partition.id);
@@ -405,30 +409,30 @@ async fn empty_too_large_and_ambiguous_batches_are_refused() {
     let keys: Vec<&str> = names.iter().map(String::as_str).collect();
     for atomic in [true, false] {
         let empty = refusal(kv.write(batch("", &[], atomic)).await);
-        assert_not_applied(&empty, Reason::InvalidField);
+        assert_not_applied(&empty, ErrorKind::InvalidField);
         let many = refusal(kv.write(batch("", &keys, atomic)).await);
-        assert_not_applied(&many, Reason::BatchTooLarge);
+        assert_not_applied(&many, ErrorKind::BatchTooLarge);
         let twice = refusal(kv.write(batch("", &["a", "b", "a"], atomic)).await);
-        assert_not_applied(&twice, Reason::InvalidField);
+        assert_not_applied(&twice, ErrorKind::InvalidField);
         assert!(twice.message.contains("twice"), "{twice}");
         let mut hollow = batch("", &["a"], atomic);
         hollow.items.push(v1::BatchItem { op: None });
-        assert_not_applied(&refusal(kv.write(hollow).await), Reason::InvalidField);
+        assert_not_applied(&refusal(kv.write(hollow).await), ErrorKind::InvalidField);
         let mut heavy = batch("", &["a", "b", "c"], atomic);
         for item in &mut heavy.items {
             let Some(v1::batch_item::Op::Put(put)) = &mut item.op else { unreachable!() };
             put.value = vec![b'v'; 1 << 20].into();
         }
-        assert_not_applied(&refusal(kv.write(heavy).await), Reason::BatchTooLarge);
+        assert_not_applied(&refusal(kv.write(heavy).await), ErrorKind::BatchTooLarge);
     }
     let count = v1::CountRequest::default();
     assert_eq!(kv.count(count).await.unwrap().into_inner().count, 0, "nothing of all that was applied");
     assert!(kv.write(batch("", &keys[..1_000], true)).await.unwrap().into_inner().applied, "1,000 items fit");
     let none = v1::BatchGetRequest::default();
-    assert_eq!(reason(kv.batch_get(none).await), Reason::InvalidField);
+    assert_eq!(kind_of(kv.batch_get(none).await), ErrorKind::InvalidField);
     let keys = keys.iter().map(|key| Bytes::copy_from_slice(key.as_bytes())).collect();
     let many = v1::BatchGetRequest { keys, ..Default::default() };
-    assert_eq!(reason(kv.batch_get(many).await), Reason::BatchTooLarge);
+    assert_eq!(kind_of(kv.batch_get(many).await), ErrorKind::BatchTooLarge);
 }
 
 #[tokio::test(start_paused = true)]
@@ -436,13 +440,13 @@ async fn increments_of_other_values_and_beyond_64_bits_change_nothing() {
     let _time = virtual_time();
     let (_cluster, mut kv, _) = three().await;
     for (value, delta, want) in [
-        ("9223372036854775807", 1, Reason::NumberOverflow),
-        ("-9223372036854775808", -1, Reason::NumberOverflow),
-        ("9223372036854775808", 1, Reason::NotANumber),
-        ("", 1, Reason::NotANumber),
-        ("12a", 1, Reason::NotANumber),
-        ("1.5", 1, Reason::NotANumber),
-        ("5", 0, Reason::InvalidField),
+        ("9223372036854775807", 1, ErrorKind::NumberOverflow),
+        ("-9223372036854775808", -1, ErrorKind::NumberOverflow),
+        ("9223372036854775808", 1, ErrorKind::NotANumber),
+        ("", 1, ErrorKind::NotANumber),
+        ("12a", 1, ErrorKind::NotANumber),
+        ("1.5", 1, ErrorKind::NotANumber),
+        ("5", 0, ErrorKind::InvalidField),
     ] {
         kv.put(put("", "n", value)).await.unwrap();
         assert_not_applied(&refusal(kv.increment(increment("", "n", delta)).await), want);
@@ -461,14 +465,14 @@ async fn must_exist_and_unmet_conditions_answer_differently() {
     let (_cluster, mut kv, _) = three().await;
     let delete = v1::DeleteRequest { key: "k".into(), must_exist: true, ..Default::default() };
     let refused = refusal(kv.delete(delete.clone()).await);
-    assert_not_applied(&refused, Reason::NotFound);
+    assert_not_applied(&refused, ErrorKind::NotFound);
     assert_eq!(kv.delete(delete.clone()).await.unwrap_err().code(), Code::NotFound);
     let version = kv.put(put("", "k", "v")).await.unwrap().into_inner().version;
     let condition = Some(v1::Condition { must: Some(v1::condition::Must::Version(version + 1)) });
     let unmet = kv.put(v1::PutRequest { condition, ..put("", "k", "w") }).await.unwrap().into_inner();
     assert_eq!((unmet.applied, unmet.version, unmet.existed), (false, version, true), "a result, not an error");
     let cas = v1::CompareAndSetRequest { key: "k".into(), value: Some("w".into()), ..Default::default() };
-    assert_not_applied(&refusal(kv.compare_and_set(cas).await), Reason::InvalidField);
+    assert_not_applied(&refusal(kv.compare_and_set(cas).await), ErrorKind::InvalidField);
     assert!(kv.delete(delete).await.unwrap().into_inner().existed);
 }
 
@@ -489,12 +493,12 @@ async fn page_tokens_that_are_damaged_or_of_another_query_are_refused() {
         damaged[at] ^= 0x40;
         let request = v1::ScanRequest { page_token: damaged.into(), ..first.clone() };
         let refused = refusal(kv.scan(request).await);
-        assert_eq!((refused.reason, &*refused.field), (Reason::PageTokenInvalid, "page_token"), "byte {at}");
+        assert_eq!((refused.kind(), &*refused.field), (ErrorKind::PageTokenInvalid, "page_token"), "byte {at}");
     }
     for part in [&token[..token.len() - 1], &token[..1], b"x"] {
         let page_token = Bytes::copy_from_slice(part);
         let request = v1::ScanRequest { page_token, ..first.clone() };
-        assert_eq!(reason(kv.scan(request).await), Reason::PageTokenInvalid);
+        assert_eq!(kind_of(kv.scan(request).await), ErrorKind::PageTokenInvalid);
     }
     for other in [
         v1::ScanRequest { keyspace: "other".into(), ..next.clone() },
@@ -504,7 +508,7 @@ async fn page_tokens_that_are_damaged_or_of_another_query_are_refused() {
         v1::ScanRequest { limit: Some(3), ..next.clone() },
         v1::ScanRequest { range: None, prefix: "a".into(), ..next.clone() },
     ] {
-        assert_eq!(reason(kv.scan(other.clone()).await), Reason::PageTokenInvalid, "{other:?}");
+        assert_eq!(kind_of(kv.scan(other.clone()).await), ErrorKind::PageTokenInvalid, "{other:?}");
     }
     let bigger = v1::ScanRequest { page_rows: 2, ..next };
     assert_eq!(kv.scan(bigger).await.unwrap().into_inner().rows.len(), 2, "the size of a page may change");

@@ -3,7 +3,7 @@
 
 use crate::support::{Cluster, eventually, get, increment, put, refusal, text, virtual_time};
 use meridian::{
-    client::{ErrorKind, Outcome, Reason},
+    client::{ErrorKind, Outcome},
     proto::{
         error_of,
         v1::{self, batch_item, batch_item_reply, kv_client::KvClient, reply, request},
@@ -106,8 +106,8 @@ async fn a_write_goes_to_the_keyspace_that_it_names_or_is_refused() {
     ];
     for error in refused {
         assert_eq!(
-            (error.reason, &*error.field, error.outcome),
-            (Reason::InvalidField, "keyspace", Some(Outcome::NotApplied))
+            (error.kind(), &*error.field, error.outcome),
+            (ErrorKind::InvalidField, "keyspace", Some(Outcome::NotApplied))
         );
     }
     assert_eq!([value(&mut kv, "k", "d").await, value(&mut kv, "default", "d").await], [None, None]);
@@ -188,5 +188,5 @@ async fn a_failed_transaction_without_writes_has_no_outcome() {
     let condition = Some(v1::Condition { must: Some(v1::condition::Must::Absent(true)) });
     let checks = vec![v1::RowCheck { keyspace: "unknown".into(), key: "a".into(), condition, read_at: 0 }];
     let failed = cluster.kv(0).await.transact(v1::TransactRequest { checks, ..Default::default() }).await.unwrap_err();
-    assert_eq!((error_of(&failed).reason, error_of(&failed).outcome), (Reason::KeyspaceUnknown, None));
+    assert_eq!((error_of(&failed).kind(), error_of(&failed).outcome), (ErrorKind::KeyspaceUnknown, None));
 }

@@ -2,7 +2,7 @@
 
 use crate::support::{Cluster, PATIENCE, eventually, virtual_time};
 use meridian::{
-    client::{Client, Error, ErrorKind, Keyspace, Outcome, Reason, Transaction},
+    client::{Client, Error, ErrorKind, Keyspace, Outcome, Transaction},
     env::{self, Clock as _},
     key::PartitionId,
     proto::v1,
@@ -65,7 +65,7 @@ async fn a_later_put_decides_whether_a_row_ends() {
     rows.increment("count", 1).await.unwrap();
     assert!(!ends("put").await && ends("count").await);
     let refused = rows.put("put", "2").ttl(Duration::MAX).await.unwrap_err();
-    assert_eq!((refused.reason(), refused.field()), (Reason::InvalidField, "ttl_ms"));
+    assert_eq!((refused.kind(), refused.field()), (ErrorKind::InvalidField, "ttl_ms"));
 }
 
 #[tokio::test(start_paused = true)]
@@ -156,7 +156,7 @@ async fn only_one_program_holds_a_lock() {
     assert!(guard.is_held() && guard.version() > 0 && guard.key() == "lock");
     let other = client.lease(60 * SECOND).await.unwrap();
     let refused = client.lock("lock", &other).within(Duration::ZERO).await.unwrap_err();
-    assert_eq!(refused.reason(), Reason::DeadlineExceeded);
+    assert_eq!(refused.kind(), ErrorKind::DeadlineExceeded);
     assert!(refused.to_string().contains("the first"), "{refused}");
     drop(guard);
     client.lock("lock", &other).within(PATIENCE).await.unwrap().unlock().await.unwrap();

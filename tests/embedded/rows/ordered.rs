@@ -4,7 +4,7 @@ use crate::support::{Cluster, PATIENCE, eventually, put, text, virtual_time};
 use futures_util::{FutureExt as _, future::join};
 use meridian::{
     backup::{self, Connected, CreateOptions, FollowOptions, Report, Rows, Target, Timeline},
-    client::{Client, Event, Events, Keyspace, Mirror, Reason, Row, Time},
+    client::{Client, ErrorKind, Event, Events, Keyspace, Mirror, Row, Time},
     env::Scope,
     key::{Span, version_at},
     node::config::{BudgetSettings, NodeConfig},
@@ -104,7 +104,7 @@ async fn order_needs_the_feature_level() {
     watch.clone().events().started().await.unwrap();
     let errors = join(watch.clone().ordered().events().started(), client.mirror(watch)).await;
     for error in [errors.0.unwrap_err(), errors.1.unwrap_err()] {
-        assert!(error.reason() == Reason::VersionMismatch && error.message().contains("in order"), "{error}");
+        assert!(error.kind() == ErrorKind::VersionMismatch && error.message().contains("in order"), "{error}");
     }
 }
 

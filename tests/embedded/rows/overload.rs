@@ -5,7 +5,7 @@
 
 use crate::support::{Cluster, PATIENCE, eventually, get, keys_of, level, pages, put, refusal, scan, virtual_time};
 use meridian::{
-    client::{Outcome, Reason},
+    client::{ErrorKind, Outcome},
     error::Error,
     key::PartitionId,
     node::config::{BudgetSettings, NodeConfig, RaftSettings, bounds},
@@ -34,8 +34,8 @@ fn terms(cluster: &Cluster, partition: u64) -> Vec<u64> {
 }
 
 #[track_caller]
-fn is_refused(error: &Error, reason: Reason) {
-    assert_eq!((error.reason, error.outcome), (reason, Some(Outcome::NotApplied)), "{error}");
+fn is_refused(error: &Error, kind: ErrorKind) {
+    assert_eq!((error.kind(), error.outcome), (kind, Some(Outcome::NotApplied)), "{error}");
     assert!((10..=2_000).contains(&error.retry_after_ms), "{error:?}");
     assert!(error.metadata.iter().any(|(name, _)| name == "budget"), "{error:?}");
     assert!(error.message.contains("deletes and reads go on"), "{error}");
@@ -67,7 +67,7 @@ async fn writes_beyond_the_budget_are_refused_and_the_others_applied() {
             match answer {
                 Ok(_) => applied.push(key),
                 Err(error) => {
-                    is_refused(&Error::from(error), Reason::Overloaded);
+                    is_refused(&Error::from(error), ErrorKind::Overloaded);
                     refused.push(key);
                 }
             }
@@ -115,7 +115,7 @@ async fn a_node_with_full_memory_accepts_deletes_and_then_writes_again() {
     };
     assert_eq!(full.code(), tonic::Code::ResourceExhausted);
     let full = error_of(&full);
-    is_refused(&full, Reason::MemoryFull);
+    is_refused(&full, ErrorKind::MemoryFull);
     assert!(full.retry_after_ms >= 1_000 && full.message.contains("memory.bytes_max"), "{full:?}");
 
     eventually("a status that names the full nodes", async || {
@@ -127,7 +127,7 @@ async fn a_node_with_full_memory_accepts_deletes_and_then_writes_again() {
     // The client library returns the error at once. Waiting would not help, because rows must be deleted first.
     let client = cluster.client().await;
     let refused = client.keyspace("rows").put("more", value.clone()).await.unwrap_err();
-    assert_eq!((refused.reason(), refused.maybe_applied()), (Reason::MemoryFull, false));
+    assert_eq!((refused.kind(), refused.maybe_applied()), (ErrorKind::MemoryFull, false));
     // Reads, deletes and batches that only delete still work. A batch that also writes is refused.
     kv.get(get("rows", "000000", level(v1::Consistency::Linearizable))).await.unwrap();
     kv.delete(delete("000000")).await.unwrap();
@@ -136,7 +136,7 @@ async fn a_node_with_full_memory_accepts_deletes_and_then_writes_again() {
     let less = item(v1::batch_item::Op::Delete(v1::DeleteRequest { key: "000001".into(), ..Default::default() }));
     let more = item(v1::batch_item::Op::Put(v1::PutRequest { key: "x".into(), ..Default::default() }));
     kv.write(batch(vec![less.clone()])).await.unwrap();
-    is_refused(&refusal(kv.write(batch(vec![less, more])).await), Reason::MemoryFull);
+    is_refused(&refusal(kv.write(batch(vec![less, more])).await), ErrorKind::MemoryFull);
 
     let everything = v1::DeleteRangeRequest { keyspace: "rows".into(), ..Default::default() };
     let deleted = kv.delete_range(everything).await.unwrap().into_inner().deleted;

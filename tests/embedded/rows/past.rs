@@ -1,9 +1,9 @@
 //! Snapshots and reads at a time, through the client library and plain gRPC.
 
-use crate::support::{Cluster, eventually, get, put, reason, virtual_time};
+use crate::support::{Cluster, eventually, get, kind_of, put, virtual_time};
 use meridian::{
     backup::{self, Connected, CreateOptions, Progress, RestoreOptions, Target},
-    client::{Consistency, ErrorKind, Reason, Time},
+    client::{Consistency, ErrorKind, Time},
     key::version_at,
     proto::v1,
 };
@@ -47,13 +47,13 @@ async fn each_node_answers_at_a_time_and_refuses_the_future_and_the_forgotten() 
         assert_eq!((reply.row.unwrap().value, reply.read.unwrap().at), ("old".into(), time));
     }
     let mut kv = cluster.kv(0).await;
-    assert_eq!(reason(kv.get(at(u64::MAX)).await), Reason::TooStale);
+    assert_eq!(kind_of(kv.get(at(u64::MAX)).await), ErrorKind::TooStale);
     assert_eq!(
         meridian::proto::error_of(&kv.get(at(forgotten)).await.unwrap_err()).kind(),
         ErrorKind::HistoryCompacted
     );
     let internal = v1::SnapshotRequest { keyspaces: vec!["default".into(), "_leases".into()] };
-    assert_eq!(reason(kv.snapshot(internal).await), Reason::KeyspaceUnknown);
+    assert_eq!(kind_of(kv.snapshot(internal).await), ErrorKind::KeyspaceUnknown);
 }
 
 #[tokio::test(start_paused = true)]

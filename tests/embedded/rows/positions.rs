@@ -2,7 +2,7 @@
 
 use crate::support::{Cluster, keys_of, level, pages, refusal, scan, text, virtual_time};
 use meridian::{
-    client::{Client, Keyspace, RawKeys, Reason, Scan},
+    client::{Client, ErrorKind, Keyspace, RawKeys, Scan},
     proto::v1::{self, request},
     server::dev::DevConfig,
 };
@@ -137,11 +137,11 @@ async fn fields_that_exclude_an_offset_or_a_delimiter_are_refused() {
         ("delimiter", v1::ScanRequest { delimiter: vec![0; 257].into(), ..groups() }),
     ] {
         let error = refusal(cluster.kv(0).await.scan(request).await);
-        assert_eq!((error.reason, error.field.as_ref()), (Reason::InvalidField, field), "{error}");
+        assert_eq!((error.kind(), error.field.as_ref()), (ErrorKind::InvalidField, field), "{error}");
     }
     let rows = cluster.client().await.keyspace("default");
     for scan in [rows.scan(..).offset(1), rows.scan(..).delimiter("/")] {
-        assert_eq!(scan.split(2).await.unwrap_err().reason(), Reason::InvalidField);
+        assert_eq!(scan.split(2).await.unwrap_err().kind(), ErrorKind::InvalidField);
     }
 }
 
@@ -158,11 +158,14 @@ async fn offsets_and_delimiters_are_refused_until_the_cluster_is_upgraded() {
         [v1::ScanRequest { offset: 1, ..plain.clone() }, v1::ScanRequest { delimiter: "/".into(), ..plain.clone() }]
     {
         let error = refusal(cluster.kv(0).await.scan(request.clone()).await);
-        assert!(error.reason == Reason::VersionMismatch && error.message.contains("needs feature level 6"), "{error}");
+        assert!(
+            error.kind() == ErrorKind::VersionMismatch && error.message.contains("needs feature level 6"),
+            "{error}"
+        );
         let routed = cluster.pipe(0).await.send(partition, request::Op::Scan(request)).await;
         assert_eq!(routed.unwrap_err().reason, "VERSION_MISMATCH");
     }
-    assert_eq!(rows.scan(..).offset(1).await.unwrap_err().reason(), Reason::VersionMismatch);
+    assert_eq!(rows.scan(..).offset(1).await.unwrap_err().kind(), ErrorKind::VersionMismatch);
     for node in 0..3 {
         assert_eq!(keys_of(&pages(&mut cluster.kv(node).await, plain.clone()).await.unwrap()), ["a"]);
     }

@@ -3,7 +3,7 @@
 use crate::support::{Cluster, PATIENCE, between, eventually, keys_of, pages, scan, virtual_time};
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use meridian::{
-    client::{Consistency, IntegerKeys, Keyspace, RawKeys, Reason, Row},
+    client::{Consistency, ErrorKind, IntegerKeys, Keyspace, RawKeys, Row},
     key::{integer_key, integer_of_key},
     proto::{rows::unpack, v1},
 };
@@ -34,7 +34,7 @@ async fn load(numbers: &Keyspace<IntegerKeys>, model: &BTreeMap<u64, String>) {
             let batch = left.iter().fold(numbers.batch(), |batch, (key, value)| batch.put(*key, value));
             let mut items = batch.deadline(PATIENCE).await.unwrap().items.into_iter();
             left.retain(|_| match items.next().unwrap() {
-                Err(error) if error.reason() == Reason::Overloaded => true,
+                Err(error) if error.kind() == ErrorKind::Overloaded => true,
                 written => !written.unwrap().applied,
             });
             left.is_empty().then_some(())

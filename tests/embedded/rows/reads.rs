@@ -2,7 +2,7 @@
 
 use crate::support::{Cluster, PATIENCE, Pipe, eventually, get, level, pages, put, refusal, scan, virtual_time};
 use meridian::{
-    client::{Consistency, Reason, Session},
+    client::{Consistency, ErrorKind, Session},
     proto::v1::{self, Consistency as Level, Role, staleness::Known},
 };
 use std::time::Duration;
@@ -204,10 +204,10 @@ async fn without_a_leader_a_bounded_read_is_refused_once_its_bound_has_passed() 
             (_, Err(error)) => Some(error),
         })
         .await;
-    assert_eq!(refused.reason, Reason::TooStale.as_str(), "{refused:?}");
+    assert_eq!(refused.reason, ErrorKind::TooStale.as_str(), "{refused:?}");
     let mut kv = world.cluster.kv(survivor).await;
     let by_any = refusal(kv.get(get("rows", "k", bounded(100))).await);
-    assert!(matches!(by_any.reason, Reason::TooStale | Reason::NoQuorum), "{by_any}");
+    assert!(matches!(by_any.kind(), ErrorKind::TooStale | ErrorKind::NoQuorum), "{by_any}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -237,7 +237,7 @@ async fn a_session_reads_its_own_writes_from_every_replica() {
     assert_eq!(rows.get("k").session(&elsewhere).await.unwrap().unwrap().value, "99");
     let options = Some(v1::ReadOptions { session_token: "damaged".into(), ..level(Level::Session).unwrap() });
     let refused = refusal(world.cluster.kv(0).await.get(get("rows", "k", options)).await);
-    assert_eq!(refused.reason, Reason::InvalidField);
+    assert_eq!(refused.kind(), ErrorKind::InvalidField);
 }
 
 /// Reads of a session never go back, whichever replica answers.
@@ -323,7 +323,7 @@ async fn a_degraded_read_is_weaker_only_without_a_quorum_and_says_so() {
     let (row, read) = rows.get("k").or_degrade().with_info().await.unwrap();
     assert!(row.is_some() && read.degraded);
     let refused = rows.get("k").await.unwrap_err();
-    assert_eq!(refused.reason(), Reason::NoQuorum, "without DEGRADE nothing is weaker than asked for: {refused:?}");
+    assert_eq!(refused.kind(), ErrorKind::NoQuorum, "without DEGRADE nothing is weaker than asked for: {refused:?}");
     let eventual = rows.get("k").consistency(Consistency::Eventual).or_degrade().with_info().await.unwrap();
     assert!(!eventual.1.degraded, "what was asked for was had");
 }

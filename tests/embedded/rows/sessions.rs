@@ -1,9 +1,9 @@
 //! Write sessions: a repeated write is applied once and gets the same answer again, on any node and after any change of
 //! leaders.
 
-use crate::support::{Cluster, get, increment, put, reason, refusal, virtual_time};
+use crate::support::{Cluster, get, increment, kind_of, put, refusal, virtual_time};
 use meridian::{
-    client::{Outcome, Reason},
+    client::{ErrorKind, Outcome},
     proto::v1,
 };
 use std::collections::BTreeMap;
@@ -110,9 +110,9 @@ async fn a_sequence_that_is_reused_or_forgotten_is_refused() {
     let writer = Writer::open(&mut kv).await;
     kv.increment(writer.add(7, 5)).await.unwrap();
     let reused = refusal(kv.increment(writer.add(7, 6)).await);
-    assert_eq!((reused.reason, reused.outcome), (Reason::SequenceReused, Some(Outcome::NotApplied)));
+    assert_eq!((reused.kind(), reused.outcome), (ErrorKind::SequenceReused, Some(Outcome::NotApplied)));
     let other_key = v1::IncrementRequest { session: writer.at(7, 1), ..increment("once", "m", 5) };
-    assert_eq!(reason(kv.increment(other_key).await), Reason::SequenceReused);
+    assert_eq!(kind_of(kv.increment(other_key).await), ErrorKind::SequenceReused);
     let replayed = kv.increment(writer.add(7, 5)).await.unwrap().into_inner();
     assert!(replayed.info.unwrap().replayed, "the refusals have not harmed the answer");
     // `acknowledged_below: 9` lets the partition forget the answers below 9. Repeating those writes is refused.
@@ -120,7 +120,7 @@ async fn a_sequence_that_is_reused_or_forgotten_is_refused() {
     assert_eq!(kv.increment(next).await.unwrap().into_inner().number, Some(6));
     for sequence in [7, 8] {
         let late = refusal(kv.increment(writer.add(sequence, 5)).await);
-        assert_eq!(late.reason, Reason::SessionExpired, "sequence {sequence}");
+        assert_eq!(late.kind(), ErrorKind::SessionExpired, "sequence {sequence}");
     }
     for (session, field) in [
         (v1::WriteSession { sequence: 0, ..writer.at(1, 1).unwrap() }, "session.sequence"),
@@ -128,7 +128,7 @@ async fn a_sequence_that_is_reused_or_forgotten_is_refused() {
     ] {
         let malformed = v1::IncrementRequest { session: Some(session), ..increment("once", "n", 1) };
         let refused = refusal(kv.increment(malformed).await);
-        assert_eq!((refused.reason, &*refused.field), (Reason::InvalidField, field));
+        assert_eq!((refused.kind(), &*refused.field), (ErrorKind::InvalidField, field));
         assert_eq!(refused.outcome, Some(Outcome::NotApplied));
     }
     let row = kv.get(get("once", "n", None)).await.unwrap().into_inner().row.unwrap();

@@ -1,8 +1,8 @@
 //! Transactions through the client library and plain gRPC.
 
-use crate::support::{Cluster, PATIENCE, eventually, get, put, reason, virtual_time};
+use crate::support::{Cluster, PATIENCE, eventually, get, kind_of, put, virtual_time};
 use meridian::{
-    client::{Client, Error, ErrorKind, Expected, Outcome, Reason, Transaction},
+    client::{Client, Error, ErrorKind, Expected, Outcome, Transaction},
     proto::v1,
 };
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -275,16 +275,16 @@ async fn a_plain_client_reads_then_checks_and_writes() {
     let checked = kv.transact(only_read).await.unwrap().into_inner();
     assert_eq!((checked.applied, checked.changed_rows, checked.reads.len()), (false, vec![0], 1));
     for (broken, wanted) in [
-        (v1::TransactRequest::default(), Reason::InvalidField),
-        (v1::TransactRequest { writes: vec![v1::KeyedItem::default()], ..Default::default() }, Reason::InvalidField),
+        (v1::TransactRequest::default(), ErrorKind::InvalidField),
+        (v1::TransactRequest { writes: vec![v1::KeyedItem::default()], ..Default::default() }, ErrorKind::InvalidField),
         (
             v1::TransactRequest { writes: vec![write("x", "1"), write("x", "2")], ..Default::default() },
-            Reason::InvalidField,
+            ErrorKind::InvalidField,
         ),
-        (v1::TransactRequest { checks: vec![v1::RowCheck::default()], ..Default::default() }, Reason::InvalidField),
-        (v1::TransactRequest { writes: vec![write("x", "1"); 1_001], ..Default::default() }, Reason::BatchTooLarge),
+        (v1::TransactRequest { checks: vec![v1::RowCheck::default()], ..Default::default() }, ErrorKind::InvalidField),
+        (v1::TransactRequest { writes: vec![write("x", "1"); 1_001], ..Default::default() }, ErrorKind::BatchTooLarge),
     ] {
-        assert_eq!(reason(kv.transact(broken.clone()).await), wanted, "{broken:?}");
+        assert_eq!(kind_of(kv.transact(broken.clone()).await), wanted, "{broken:?}");
     }
 }
 
@@ -296,6 +296,6 @@ async fn a_wrong_transaction_is_not_blamed_on_an_old_node() {
     let write = |op| v1::KeyedItem { keyspace: String::new(), item: Some(v1::BatchItem { op }) };
     for writes in [vec![write(Some(op)); 2], vec![write(None)], Vec::new()] {
         let refused = cluster.kv(0).await.transact(v1::TransactRequest { writes, ..Default::default() }).await;
-        assert_eq!(meridian::proto::error_of(&refused.unwrap_err()).reason, Reason::InvalidField);
+        assert_eq!(meridian::proto::error_of(&refused.unwrap_err()).kind(), ErrorKind::InvalidField);
     }
 }

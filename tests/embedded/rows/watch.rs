@@ -1,10 +1,10 @@
 //! Watching rows, with the client library and over plain gRPC.
 
-use crate::support::{Cluster, Metrics, PATIENCE, eventually, put, reason, refusal, text, virtual_time};
+use crate::support::{Cluster, Metrics, PATIENCE, eventually, kind_of, put, refusal, text, virtual_time};
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use meridian::{
-    client::{ErrorKind, Event, Events, Keyspace, Reason},
+    client::{ErrorKind, Event, Events, Keyspace},
     node::config::{BudgetSettings, NodeConfig},
     proto::v1,
     server::dev::DevConfig,
@@ -203,7 +203,7 @@ async fn a_token_that_is_too_old_is_refused_with_one_that_works() {
     rows.put("last", "").await.unwrap();
     while next(&mut events).await != "last=" {}
     let other = rows.watch("a".."b").from(token).events().try_next().await.unwrap_err();
-    assert_eq!(other.reason(), Reason::PageTokenInvalid);
+    assert_eq!(other.kind(), ErrorKind::PageTokenInvalid);
 }
 
 #[tokio::test(start_paused = true)]
@@ -234,7 +234,7 @@ async fn plain_grpc_clients_watch_through_any_node_and_continue_by_their_token()
     }
     let mut kv = cluster.kv(0).await;
     let unknown = v1::WatchRowsRequest { keyspace: "none".into(), ..Default::default() };
-    assert_eq!(reason(kv.watch_rows(unknown).await), Reason::KeyspaceUnknown);
+    assert_eq!(kind_of(kv.watch_rows(unknown).await), ErrorKind::KeyspaceUnknown);
     let damaged = v1::WatchRowsRequest { token: Bytes::from_static(b"no"), ..Default::default() };
     assert_eq!(refusal(kv.watch_rows(damaged).await).field, "token");
 }
@@ -245,7 +245,7 @@ async fn a_watch_needs_the_feature_level() {
     let config = DevConfig { nodes: 1, replicas: 1, feature_level: 1, ..DevConfig::default() };
     let cluster = Cluster::of(config, None).await;
     let error = cluster.client().await.keyspace("default").watch(..).events().next().await.unwrap().unwrap_err();
-    assert_eq!(error.reason(), Reason::VersionMismatch);
+    assert_eq!(error.kind(), ErrorKind::VersionMismatch);
     assert!(error.message().contains("meridian cluster upgrade"), "{error}");
 }
 

@@ -4,7 +4,7 @@ use super::{
     fleet::{Fleet, PATIENCE, eventually, meridian, patient_client},
     identity::ids,
 };
-use meridian::client::Reason;
+use meridian::client::ErrorKind;
 use std::{
     fs,
     io::{BufRead as _, BufReader, Write as _},
@@ -145,10 +145,10 @@ async fn a_client_and_a_shell_do_not_follow_a_cluster_that_is_formed_anew() {
 
     eventually(PATIENCE, "the reason", || async {
         let error = client.keyspace("default").put("k", "new").await.unwrap_err();
-        if error.reason() == Reason::ClusterMismatch { Ok(()) } else { Err(error.to_string()) }
+        if error.kind() == ErrorKind::ClusterMismatch { Ok(()) } else { Err(error.to_string()) }
     })
     .await;
-    assert_eq!(client.admin().nodes().await.unwrap_err().reason(), Reason::ClusterMismatch);
+    assert_eq!(client.admin().nodes().await.unwrap_err().kind(), ErrorKind::ClusterMismatch);
     writeln!(shell.stdin.as_ref().unwrap(), "put k new\nput k new").unwrap();
     let said = String::from_utf8(shell.wait_with_output().unwrap().stderr).unwrap();
     assert!(said.contains("line 3: error: CLUSTER_MISMATCH"), "{said}");

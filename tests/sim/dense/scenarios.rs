@@ -7,7 +7,7 @@ use crate::{
     world::{Settings, World, eventually, simulate},
 };
 use meridian_base::{
-    error::{Error, Reason},
+    error::{Error, ErrorKind},
     key::{DRIVER, Layout, NodeId, PartitionId},
     points::{Point, Wait},
 };
@@ -208,7 +208,7 @@ fn a_split_without_a_quorum_bounds_its_log_and_is_named_to_clients_and_by_the_do
         }
         assert_eq!(answers.iter().filter(|answer| answer.is_ok()).count() as u64, LOG_BYTES_MAX / 1_000, "{answers:?}");
         let refusal = answers.pop().expect("eight").expect_err("the log is full");
-        assert!(refusal.reason == Reason::Overloaded && refusal.message.contains("keeps its log"), "{refusal}");
+        assert!(refusal.kind() == ErrorKind::Overloaded && refusal.message.contains("keeps its log"), "{refusal}");
 
         assert!(has_row(&world, leader, "a").await.expect("reads go on"));
         let error = has_row(&world, leader, "z").await.expect_err("the child has no quorum");
@@ -250,7 +250,7 @@ fn no_split_or_merge_begins_without_a_quorum() {
         let split =
             world.on(via, split_partition(&node, id, SplitAt::Position("g".into()), Instant::now() + DEADLINE)).await;
         let merge = world.on(via, merge_partitions(&node, id, None, Instant::now() + 2 * DEADLINE)).await;
-        assert_eq!([split.unwrap_err().reason, merge.unwrap_err().reason], [Reason::NoQuorum; 2]);
+        assert_eq!([split.unwrap_err().kind(), merge.unwrap_err().kind()], [ErrorKind::NoQuorum; 2]);
         assert!(node.routing().map().partition(id).expect("made").is_stable());
 
         sleep(2 * A_WHILE).await;

@@ -12,7 +12,7 @@ use crate::{
 };
 use futures_util::future::join_all;
 use meridian_base::{
-    error::{Error, Reason},
+    error::{Error, ErrorKind},
     feature::Level,
 };
 use meridian_client::Client;
@@ -101,7 +101,7 @@ impl FirstNodeLost {
         let answers = join_all(probes.iter().zip(&clients).map(|(probe, client)| probe.insist(client, within))).await;
         for (probe, answer) in probes.iter().zip(answers) {
             if let Err(error) = answer {
-                let kind = if error.reason == Reason::KeyspaceUnknown { "keyspace-denied" } else { "locked-out" };
+                let kind = if error.kind() == ErrorKind::KeyspaceUnknown { "keyspace-denied" } else { "locked-out" };
                 failures.add(Failure::new(kind, format!("{self:?}: {probe:?}: {error}")));
             }
         }

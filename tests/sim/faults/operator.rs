@@ -9,7 +9,7 @@
 //! * requests that failed are repeated after all faults are healed, so that every run ends in a known state.
 
 use crate::world::World;
-use meridian_base::error::{Error, Reason};
+use meridian_base::error::{Error, ErrorKind};
 use meridian_base::key::{DRIVER, NodeId, PartitionId};
 use meridian_env::spawn;
 use meridian_node::{RecoverySource, recover_partition, survey_partition};
@@ -144,7 +144,7 @@ impl Operator {
                     let recovered = async move {
                         let survey = survey_partition(&node, id, None).await?;
                         if let RecoverySource::Empty(_) | RecoverySource::OldCopy(_) = survey.choice {
-                            return Err(Error::new(Reason::Unreachable, "the survivor is not back yet"));
+                            return Err(Error::new(ErrorKind::Unreachable, "the survivor is not back yet"));
                         }
                         recover_partition(&node, &survey, Instant::now() + DRIVE_DEADLINE).await
                     };

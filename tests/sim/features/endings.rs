@@ -13,7 +13,7 @@ use crate::{
 };
 use bytes::Bytes;
 use meridian_base::{
-    error::{Error, Outcome, Reason},
+    error::{Error, ErrorKind, Outcome},
     feature::Level,
     key::NodeId,
 };
@@ -114,7 +114,7 @@ impl Caller for BadLinks {
         let trouble = self.trouble.lock().filter(|(_, until)| is_write && Instant::now() < *until);
         let trouble = trouble.map(|(trouble, _)| trouble);
         if trouble == Some(Trouble::Down) {
-            return Err(Error::new(Reason::Unreachable, "the link is down").outcome(Outcome::NotApplied));
+            return Err(Error::new(ErrorKind::Unreachable, "the link is down").outcome(Outcome::NotApplied));
         }
         if let Op::Put(put) = request.op {
             self.note_put(put, deadline);
@@ -128,7 +128,7 @@ impl Caller for BadLinks {
             _ => return self.links.send(to, request, deadline).await,
         }
         sleep_until(deadline).await;
-        Err(Error::new(Reason::DeadlineExceeded, "no answer has come").outcome(Outcome::Unknown))
+        Err(Error::new(ErrorKind::DeadlineExceeded, "no answer has come").outcome(Outcome::Unknown))
     }
 
     fn routing(&self) -> &Routing {

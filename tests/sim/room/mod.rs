@@ -29,7 +29,7 @@ use crate::{
 };
 use bytes::Bytes;
 use meridian_base::{
-    error::{Error, Reason},
+    error::{Error, ErrorKind},
     feature::Level,
     key::{KeyKind, Layout},
 };
@@ -174,7 +174,7 @@ fn any_node(world: &World) -> Option<u64> {
 
 /// Sends a request to any node, once.
 async fn ask_any(world: &World, op: Op) -> Result<Answer, Error> {
-    let silent = || Error::new(Reason::Unreachable, "the node does not answer");
+    let silent = || Error::new(ErrorKind::Unreachable, "the node does not answer");
     let life = any_node(world).and_then(|n| world.life(n)).ok_or_else(silent)?;
     let (responder, request) = (life.responder, op::Request { op: Some(op), ..Default::default() });
     let asked = life.scope.enter(|| spawn(async move { responder.answer(request, Instant::now() + DEADLINE).await }));

@@ -134,7 +134,7 @@ fn a_partition_that_is_ahead_is_named_and_has_snapshots() {
         }
         assert!(get(&world, 1, "k", "y", &Level::Linearizable, DEADLINE).await.unwrap().found, "no row expires");
         let later = value_at(&world, "z", at + version_at(500)).await.unwrap_err();
-        assert_eq!(later.reason, meridian_base::error::Reason::TooStale, "no read pushes a partition further");
+        assert_eq!(later.kind(), meridian_base::error::ErrorKind::TooStale, "no read pushes a partition further");
     });
 }
 

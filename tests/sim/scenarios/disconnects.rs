@@ -84,7 +84,7 @@ fn a_leader_that_can_send_nothing_serves_no_stale_read_and_loses_no_write() {
 
 fn a_disconnected_node_answers_only_eventual_reads() {
     use crate::client::{Level, get};
-    use meridian_base::error::Reason;
+    use meridian_base::error::ErrorKind;
     simulate(9, Settings::default(), async |world| {
         world.form(3).await;
         let leader = world.leader_of(world.partition_of("default")).unwrap();
@@ -94,7 +94,7 @@ fn a_disconnected_node_answers_only_eventual_reads() {
         sleep(Duration::from_secs(3)).await;
         for level in [Level::Linearizable, Level::Lease] {
             let error = get(&world, leader, "default", "key", &level, Duration::from_secs(5)).await.unwrap_err();
-            assert_eq!(error.reason, Reason::NoQuorum, "{error:?}");
+            assert_eq!(error.kind(), ErrorKind::NoQuorum, "{error:?}");
         }
         assert!(get(&world, leader, "default", "key", &Level::Eventual, Duration::from_secs(1)).await.unwrap().found);
     });
@@ -102,7 +102,7 @@ fn a_disconnected_node_answers_only_eventual_reads() {
 
 fn a_leader_that_slept_when_it_lost_its_quorum_applies_no_write() {
     use crate::client::ask;
-    use meridian_base::error::{Outcome, Reason};
+    use meridian_base::error::{ErrorKind, Outcome};
     use meridian_proto::{op::Op, v1::PutRequest};
     simulate(11, Settings::default(), async |world| {
         world.form(3).await;
@@ -115,7 +115,7 @@ fn a_leader_that_slept_when_it_lost_its_quorum_applies_no_write() {
         for _ in 0..2 {
             let put = PutRequest { key: "key".into(), value: "value".into(), ..Default::default() };
             let error = ask(&world, leader, Op::Put(put), Duration::from_secs(5)).await.unwrap_err();
-            assert_eq!((error.reason, error.outcome), (Reason::NoQuorum, Some(Outcome::NotApplied)), "{error:?}");
+            assert_eq!((error.kind(), error.outcome), (ErrorKind::NoQuorum, Some(Outcome::NotApplied)), "{error:?}");
         }
     });
 }

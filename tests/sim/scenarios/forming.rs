@@ -5,7 +5,7 @@ use crate::{
     world::{PATIENCE, Settings, World, eventually, simulate},
 };
 use meridian_base::{
-    error::Reason,
+    error::ErrorKind,
     key::{DRIVER, Layout, NodeId},
 };
 use meridian_log::memory::Lose;
@@ -159,8 +159,8 @@ fn a_cluster_whose_first_node_lost_its_disk_comes_back_without_it() {
             };
             let new = "00000000-0000-4000-8000-000000000009";
             // Its directory may only not be mounted yet, or it has formed a second cluster.
-            for (cluster_id, reason) in [("", Reason::IdentityMismatch), ("second", Reason::ClusterMismatch)] {
-                assert_eq!(admit(process(cluster_id, new)).await.unwrap_err().reason, reason, "{cluster_id:?}");
+            for (cluster_id, kind) in [("", ErrorKind::IdentityMismatch), ("second", ErrorKind::ClusterMismatch)] {
+                assert_eq!(admit(process(cluster_id, new)).await.unwrap_err().kind(), kind, "{cluster_id:?}");
             }
             let row = get(&world, 2, "default", "precious", &Level::Linearizable, DEADLINE).await.unwrap();
             assert_eq!(row.row.unwrap().value, "row");

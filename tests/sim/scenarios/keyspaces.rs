@@ -6,7 +6,7 @@ use crate::{
     world::{Settings, World, eventually, simulate},
 };
 use meridian_base::{
-    error::Reason,
+    error::ErrorKind,
     key::{Layout, PartitionId, ReplicaId},
 };
 use meridian_log::{LogEngine as _, memory::Lose};
@@ -76,7 +76,7 @@ fn a_disconnected_node_creates_and_destroys_its_replicas_afterwards() {
         assert!(world.node(3).partition(world.partition_of("new")).is_some());
         assert!(get(&world, 3, "new", "b", &Level::Linearizable, DEADLINE).await.unwrap().found);
         let error = get(&world, 3, "old", "a", &Level::Linearizable, DEADLINE).await.unwrap_err();
-        assert_eq!(error.reason, Reason::KeyspaceUnknown);
+        assert_eq!(error.kind(), ErrorKind::KeyspaceUnknown);
     });
 }
 

@@ -8,7 +8,7 @@ use crate::{
     world::{PATIENCE, Settings, World, simulate},
 };
 use meridian_base::{
-    error::{Error, Reason},
+    error::{Error, ErrorKind},
     feature::Level,
     key::{Layout, NodeId},
 };
@@ -45,7 +45,10 @@ fn the_level_is_raised_when_every_node_knows_it() {
         world.form(3).await;
         let clients = BackgroundClients::start(&world, Workload::Counter, 6, PAUSE).await;
         let refused = raise(&world, 1).await.unwrap_err();
-        assert_eq!((refused.reason, refused.metadata), (Reason::VersionMismatch, vec![("older".into(), "n3".into())]));
+        assert_eq!(
+            (refused.kind(), refused.metadata),
+            (ErrorKind::VersionMismatch, vec![("older".into(), "n3".into())])
+        );
 
         world.crash(3, Lose::All).await;
         let refused = raise(&world, 1).await.unwrap_err();

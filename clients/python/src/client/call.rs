@@ -1,7 +1,7 @@
 //! The time of one call. It begins with the call, so it includes connecting and the wait for the client's thread.
 
 use meridian::{
-    client::{Error, Outcome, Reason},
+    client::{Error, Outcome, ErrorKind},
     error,
 };
 use std::time::{Duration, Instant};
@@ -99,8 +99,8 @@ impl Deadline {
         timeout(self.left(), operation).await.unwrap_or_else(|_elapsed| {
             let message = "the deadline passed before the answer came";
             Err(match self.call.is_write {
-                true => error::Error::new(Reason::OutcomeUnknown, message).outcome(Outcome::Unknown).into(),
-                false => error::Error::new(Reason::DeadlineExceeded, message).into(),
+                true => error::Error::new(ErrorKind::OutcomeUnknown, message).outcome(Outcome::Unknown).into(),
+                false => error::Error::new(ErrorKind::DeadlineExceeded, message).into(),
             })
         })
     }

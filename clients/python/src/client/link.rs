@@ -6,7 +6,7 @@
 use super::call::{Call, Deadline, Limit};
 use crate::errors;
 use meridian::{
-    client::{Builder, Client, DEADLINE_DEFAULT, Error, Outcome, Reason},
+    client::{Builder, Client, DEADLINE_DEFAULT, Error, Outcome, ErrorKind},
     error,
 };
 use parking_lot::Mutex;
@@ -144,7 +144,7 @@ impl Link {
             Ok(dialed) => dialed.ok().and_then(|dialed| dialed.clone()),
             Err(_elapsed) => {
                 let message = "the deadline passed before the client could connect";
-                return Err(error::Error::new(Reason::DeadlineExceeded, message).into());
+                return Err(error::Error::new(ErrorKind::DeadlineExceeded, message).into());
             }
         };
         let dialed = dialed.unwrap_or_else(|| Err(closed_while_connecting().into()));
@@ -166,5 +166,5 @@ impl Link {
 }
 
 fn closed_while_connecting() -> error::Error {
-    error::Error::new(Reason::Unreachable, "the client was closed before it had connected")
+    error::Error::new(ErrorKind::Unreachable, "the client was closed before it had connected")
 }

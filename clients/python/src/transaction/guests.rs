@@ -6,7 +6,7 @@
 
 use crate::client::{Call, Cluster, Deadline, Link};
 use meridian::{
-    client::{Error, Outcome, Reason},
+    client::{Error, Outcome, ErrorKind},
     error,
 };
 use parking_lot::Mutex;
@@ -67,7 +67,7 @@ impl Guests {
             }
             if self.deadline.left().is_zero() {
                 let message = "a keyspace of the transaction belongs to nodes that form no cluster yet";
-                return Err(error::Error::new(Reason::NotInitialized, message).outcome(Outcome::NotApplied).into());
+                return Err(error::Error::new(ErrorKind::NotInitialized, message).outcome(Outcome::NotApplied).into());
             }
             sleep(ASK_EVERY).await;
         }
@@ -76,6 +76,6 @@ impl Guests {
 
 fn mismatch(id: &str, own: &str) -> Error {
     let message = format!("the keyspace or lock belongs to the cluster {id}, and the transaction to the cluster {own}");
-    let error = error::Error::new(Reason::ClusterMismatch, message).with("next", "use a client of that cluster");
+    let error = error::Error::new(ErrorKind::ClusterMismatch, message).with("next", "use a client of that cluster");
     error.outcome(Outcome::NotApplied).into()
 }

@@ -18,7 +18,7 @@ use crate::{
 };
 use guests::Guests;
 use meridian::{
-    client::{Client, Error, Keyspace, Outcome, Reason, Transaction},
+    client::{Client, Error, Keyspace, Outcome, ErrorKind, Transaction},
     error,
 };
 use pyo3::{IntoPyObjectExt as _, exceptions::PyRuntimeError, prelude::*};
@@ -57,7 +57,7 @@ struct Parts {
 
 /// Ends a transaction whose function has raised an exception. Python raises that one.
 fn raised() -> Error {
-    let error = error::Error::new(Reason::Internal, "the function of the transaction has raised an exception");
+    let error = error::Error::new(ErrorKind::Internal, "the function of the transaction has raised an exception");
     error.outcome(Outcome::NotApplied).into()
 }
 

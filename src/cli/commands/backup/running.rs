@@ -4,7 +4,7 @@ use crate::{commands::kv::load::signals, failure::Failure, output::print_message
 use futures_util::StreamExt as _;
 use indicatif::{HumanBytes, HumanCount, HumanDuration, ProgressBar, ProgressFinish, ProgressStyle};
 use meridian_backup::{BackupError, Progress};
-use meridian_base::error::{Error, Reason};
+use meridian_base::error::{Error, ErrorKind};
 use meridian_base::words::counted;
 use std::{pin::pin, time::Duration};
 use tokio::time::{Instant, interval_at};
@@ -46,7 +46,7 @@ pub(super) async fn show<T>(
     };
     drop(bar);
     if result.is_err() && progress.get().0 > 0 {
-        let is_too_large = |error: &Error| matches!(error.reason, Reason::KeyTooLarge | Reason::ValueTooLarge);
+        let is_too_large = |error: &Error| matches!(error.kind(), ErrorKind::KeyTooLarge | ErrorKind::ValueTooLarge);
         let first = if matches!(&result, Err(Failure::Api(error)) if is_too_large(error)) {
             "raise the limit, then "
         } else {

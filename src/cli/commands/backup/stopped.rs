@@ -3,7 +3,7 @@
 use crate::{failure::Failure, output::print_message};
 use futures_util::future::{BoxFuture, ready};
 use meridian_backup::{Cluster, Missing, Part, SavedQuota, Shape};
-use meridian_base::error::{Error, Reason};
+use meridian_base::error::{Error, ErrorKind};
 use meridian_client::Admin;
 use meridian_proto::{
     op::{Answer, Op},
@@ -18,8 +18,8 @@ pub(super) struct Directories(StoppedRows);
 impl Directories {
     /// Reads the directories, and checks that they have all rows of these keyspaces, unless the user skips the others.
     pub(super) async fn read(paths: &[PathBuf], keyspaces: &[String], skips: bool) -> Result<Self, Failure> {
-        let rows = StoppedRows::read(paths).await.map_err(|error| match error.reason {
-            Reason::InvalidField => Failure::Usage(format!("error: --data: {}", error.message)),
+        let rows = StoppedRows::read(paths).await.map_err(|error| match error.kind() {
+            ErrorKind::InvalidField => Failure::Usage(format!("error: --data: {}", error.message)),
             _ => Failure::Other(anyhow::Error::msg(error.message)),
         })?;
         check_whole(&rows, keyspaces, skips, "add --data for the directories of other nodes, or")?;

@@ -67,7 +67,7 @@ impl BenchClient {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use meridian_base::error::Reason;
+    use meridian_base::error::ErrorKind;
     use meridian_client::channel::{ConnectLimit, Connector};
     use tokio::net::TcpListener;
 
@@ -78,6 +78,6 @@ mod tests {
         let node = KvClient::new(target.open(ConnectLimit::FIRST).await.unwrap());
         let client = BenchClient::Unary(Box::new(node), Duration::from_millis(50));
         let error = client.get(v1::GetRequest::default()).await.unwrap_err();
-        assert_eq!(error.reason, Reason::DeadlineExceeded, "{error}");
+        assert_eq!(error.kind(), ErrorKind::DeadlineExceeded, "{error}");
     }
 }

@@ -550,7 +550,7 @@ fn machine() -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use meridian_base::error::Reason;
+    use meridian_base::error::ErrorKind;
 
     #[test]
     fn a_request_is_due_at_the_beginning_of_its_interval() {
@@ -563,7 +563,7 @@ mod tests {
         let mut all = Measured::default();
         (1..=100).for_each(|ms| all.record(Kind::Get, Duration::from_millis(ms), Ok(1)));
         all.record(Kind::Put, Duration::from_secs(600), Ok(1));
-        all.record(Kind::Put, Duration::ZERO, Err(Error::new(Reason::NoQuorum, "")));
+        all.record(Kind::Put, Duration::ZERO, Err(Error::new(ErrorKind::NoQuorum, "")));
         assert_eq!((all.operations(), all.rows), (101, 101));
         assert_eq!(all.errors, BTreeMap::from([("NO_QUORUM", 1)]));
         let get = latency_json(&all.latency_us[&Kind::Get]);

@@ -9,7 +9,7 @@ use crate::{
 };
 use clap::Args;
 use indicatif::HumanCount;
-use meridian_base::error::{Error, Outcome, Reason};
+use meridian_base::error::{Error, ErrorKind, Outcome};
 use meridian_client::Admin;
 use meridian_proto::v1;
 use serde_json::json;
@@ -72,11 +72,11 @@ async fn recover(
             .map_err(Error::from)
         {
             Ok(reply) if reply.recovered => return Ok(reply),
-            Err(error) if !error.is_retryable() && error.reason != Reason::DeadlineExceeded => return Err(error),
+            Err(error) if !error.is_retryable() && error.kind() != ErrorKind::DeadlineExceeded => return Err(error),
             _ => sleep(ASK_EVERY).await,
         }
     }
-    let error = Error::new(Reason::DeadlineExceeded, "the node has not finished the recovery within an hour");
+    let error = Error::new(ErrorKind::DeadlineExceeded, "the node has not finished the recovery within an hour");
     Err(error.outcome(Outcome::Unknown).with("next", "look at the log of the node"))
 }
 

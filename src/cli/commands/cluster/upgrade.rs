@@ -2,7 +2,7 @@
 
 use crate::{failure::Failure, names::Names, options::Format, output::Output, remote::Remote};
 use clap::Args;
-use meridian_base::error::{Error, Outcome, Reason};
+use meridian_base::error::{Error, ErrorKind, Outcome};
 use meridian_proto::v1;
 use serde_json::json;
 
@@ -23,9 +23,9 @@ pub struct Upgrade {
 /// When nodes run an older release or are out of contact, or the cluster gives no answer.
 pub(crate) async fn run(args: &Upgrade, remote: &Remote, output: &mut Output) -> Result<(), Failure> {
     let reply = match remote.admin().raise_feature_level(args.dry_run).await {
-        Err(error) if error.reason() == Reason::Unreachable && is_older(remote).await => {
+        Err(error) if error.kind() == ErrorKind::Unreachable && is_older(remote).await => {
             let message = "the nodes run an older release; install the new one there first";
-            return Err(Error::new(Reason::VersionMismatch, message).outcome(Outcome::NotApplied).into());
+            return Err(Error::new(ErrorKind::VersionMismatch, message).outcome(Outcome::NotApplied).into());
         }
         reply => reply?,
     };

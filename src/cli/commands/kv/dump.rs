@@ -24,7 +24,7 @@ use anyhow::Context as _;
 use clap::Args;
 use futures_util::{FutureExt as _, StreamExt as _};
 use indicatif::HumanCount;
-use meridian_base::error::{Error, Reason};
+use meridian_base::error::{Error, ErrorKind};
 use meridian_base::words::counted;
 use meridian_client::router::ReadAhead;
 use meridian_env as env;
@@ -208,7 +208,8 @@ where
             Ok(answer) => return Ok(answer),
             Err(error) => error,
         };
-        let is_lost = matches!(error.reason, Reason::NoQuorum | Reason::Unreachable | Reason::DeadlineExceeded);
+        let is_lost =
+            matches!(error.kind(), ErrorKind::NoQuorum | ErrorKind::Unreachable | ErrorKind::DeadlineExceeded);
         lost_since = is_lost.then(|| lost_since.unwrap_or(asked));
         let (since, longest) = lost_since.map_or((began, patience.busy), |since| (since, patience.lost));
         let random = env::jitter(pause / 2);
@@ -231,26 +232,26 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn pages_are_requested_again_after_temporary_errors_only() {
         let began = Instant::now();
-        let busy = || async { Err::<(), _>(Error::new(Reason::Overloaded, "")) };
+        let busy = || async { Err::<(), _>(Error::new(ErrorKind::Overloaded, "")) };
         retry(PATIENCE, busy).await.unwrap_err();
         assert!((50..=60).contains(&began.elapsed().as_secs()));
         let began = Instant::now();
-        let unknown = || async { Err::<(), _>(Error::new(Reason::KeyspaceUnknown, "")) };
+        let unknown = || async { Err::<(), _>(Error::new(ErrorKind::KeyspaceUnknown, "")) };
         retry(PATIENCE, unknown).await.unwrap_err();
         assert!(began.elapsed().is_zero());
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_partition_without_live_replicas_ends_the_dump_within_the_deadline() {
-        for reason in [Reason::NoQuorum, Reason::Unreachable, Reason::DeadlineExceeded] {
+        for kind in [ErrorKind::NoQuorum, ErrorKind::Unreachable, ErrorKind::DeadlineExceeded] {
             let began = Instant::now();
             let lost = || async move {
                 tokio::time::sleep(Duration::from_secs(1)).await;
-                Err::<(), _>(Error::new(reason, ""))
+                Err::<(), _>(Error::new(kind, ""))
             };
-            assert_eq!(retry(PATIENCE, lost).await.unwrap_err().reason, reason);
+            assert_eq!(retry(PATIENCE, lost).await.unwrap_err().kind(), kind);
             let took = began.elapsed();
-            assert!(Duration::from_secs(2) < took && took <= PATIENCE.lost, "{reason:?}: {took:?}");
+            assert!(Duration::from_secs(2) < took && took <= PATIENCE.lost, "{kind:?}: {took:?}");
         }
     }
 }

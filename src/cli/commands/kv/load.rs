@@ -363,7 +363,7 @@ fn progress_bar(size: Option<u64>) -> ProgressBar {
 mod tests {
     use super::*;
     use meridian_base::{
-        error::{Error, Reason},
+        error::{Error, ErrorKind},
         key::{KeyKind, integer_key},
     };
 
@@ -425,12 +425,13 @@ mod tests {
         let wrong = message(StopReason::LineError(LineError { line: 4_001, message: "no tab".to_owned() }));
         assert!(wrong.contains("rows.tsv, line 4001: no tab") && wrong.contains("--from-line 4001"), "{wrong}");
         let row = Row { key: integer_key(7), value: "v".into(), line: 4_001, ..Row::default() };
-        let refused = message(StopReason::Refused(Box::new(Error::new(Reason::ValueTooLarge, "too large")), Some(row)));
+        let refused =
+            message(StopReason::Refused(Box::new(Error::new(ErrorKind::ValueTooLarge, "too large")), Some(row)));
         for part in ["file: rows.tsv", "line: 4001", "key: 7", "5,000 rows", "or skip it with --from-line 4002"] {
             assert!(refused.contains(part), "{refused}");
         }
         assert_eq!(refused.matches("next:").count(), 1, "{refused}");
-        let unknown = Error::new(Reason::OutcomeUnknown, "").outcome(meridian_base::error::Outcome::Unknown);
+        let unknown = Error::new(ErrorKind::OutcomeUnknown, "").outcome(meridian_base::error::Outcome::Unknown);
         assert_eq!(message(StopReason::Refused(Box::new(unknown), None)).matches("next:").count(), 1);
     }
 

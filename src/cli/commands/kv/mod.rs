@@ -23,7 +23,7 @@ use crate::{
 };
 use bytes::Bytes;
 use clap::{ArgGroup, Args, Subcommand};
-use meridian_base::error::{Error, Outcome, Reason};
+use meridian_base::error::{Error, ErrorKind, Outcome};
 use meridian_base::words::counted;
 use meridian_client::query::VALUE_BYTES_SET_MAX;
 use meridian_env::{Clock as _, SystemClock};
@@ -160,7 +160,7 @@ fn read_file(path: &PathBuf) -> Result<Bytes, Failure> {
     read.map_err(|error| anyhow::Error::new(error).context(format!("cannot read {}", path.display())))?;
     if bytes.len() > VALUE_BYTES_SET_MAX {
         let message = format!("the value has more than {VALUE_BYTES_SET_MAX} bytes, which no node accepts");
-        let error = Error::new(Reason::ValueTooLarge, message).with("limit", VALUE_BYTES_SET_MAX).in_field("value");
+        let error = Error::new(ErrorKind::ValueTooLarge, message).with("limit", VALUE_BYTES_SET_MAX).in_field("value");
         return Err(error.outcome(Outcome::NotApplied).into());
     }
     Ok(bytes.into())

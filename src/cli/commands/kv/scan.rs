@@ -329,7 +329,7 @@ fn report_missing(missing: &[v1::MissingRange], keys: KeyText) -> Result<(), Fai
         print_message(&format!("missing: {range} of p{}: {cause}", missing.partition));
     }
     let cause = first.error.clone().map_or_else(
-        || Error::new(meridian_base::error::Reason::LeaderUnknown, "a partition did not answer"),
+        || Error::new(meridian_base::error::ErrorKind::LeaderUnknown, "a partition did not answer"),
         Error::from,
     );
     Err(Failure::Api(cause))

@@ -24,7 +24,7 @@ use clap::{Args, Subcommand};
 use indicatif::{ProgressBar, ProgressStyle};
 use meridian_base::words::counted;
 use meridian_base::{
-    error::{Error, Reason},
+    error::{Error, ErrorKind},
     key::{PartitionId, reasons},
 };
 use meridian_node::config::units;
@@ -104,7 +104,7 @@ pub async fn run(command: &Command, options: &Options, output: &mut Output) -> R
                      under another",
                     standing(reply.standing())
                 );
-                return Err(Error::new(Reason::NodeRemoved, message).into());
+                return Err(Error::new(ErrorKind::NodeRemoved, message).into());
             }
             report(&node, &reply, output)
         }
@@ -193,7 +193,7 @@ async fn leave(remote: &Remote, args: &Leave, target: v1::NodeStanding, output: 
     let node = args.node.find(remote).await?;
     let reply = match remote.admin().set_node_standing(node.id, target, args.dry_run).await {
         // The command was repeated after it was done, or because the first answer was lost.
-        Err(error) if error.reason() == Reason::NodeRemoved && target == v1::NodeStanding::Leaving => removed(),
+        Err(error) if error.kind() == ErrorKind::NodeRemoved && target == v1::NodeStanding::Leaving => removed(),
         reply => reply?,
     };
     if args.dry_run {
@@ -221,7 +221,7 @@ async fn check_may_stop(remote: &Remote, node: &Found) -> Result<(), Failure> {
         if Instant::now() >= deadline {
             let message =
                 format!("{node} is drained, but must not stop: {}", distinct_reasons(&reply.refused).join("; "));
-            return Err(Error::new(Reason::NodeNeeded, message).into());
+            return Err(Error::new(ErrorKind::NodeNeeded, message).into());
         }
         sleep(POLL_EVERY).await;
     }
@@ -305,7 +305,7 @@ async fn wait(
             }
             Progress::Cancelled => {
                 let message = format!("{node} is {} again: somebody cancelled this", standing(reply.standing()));
-                return Err(Error::new(Reason::NodeNeeded, message).into());
+                return Err(Error::new(ErrorKind::NodeNeeded, message).into());
             }
             Progress::Waiting => {}
         }
@@ -316,7 +316,7 @@ async fn wait(
                 wait_max / 1_000,
                 waiting.join("; ")
             );
-            return Err(Error::new(Reason::DeadlineExceeded, message).into());
+            return Err(Error::new(ErrorKind::DeadlineExceeded, message).into());
         }
         sleep(POLL_EVERY).await;
         match remote.admin().set_node_standing(node.id, target, true).await.map_err(Error::from) {

@@ -16,7 +16,7 @@ use crate::{
 use bytes::Bytes;
 use clap::{Args, Subcommand};
 use indicatif::HumanDuration;
-use meridian_base::error::{Error, Reason};
+use meridian_base::error::{Error, ErrorKind};
 use meridian_base::words::counted;
 use meridian_env::{Clock as _, SystemClock};
 use meridian_proto::v1;
@@ -125,7 +125,7 @@ async fn list_all(options: &Options, output: &mut Output) -> Result<(), Failure>
         match remote.keyspace(&keyspace.name).await {
             Ok(reply) => found.push((keyspace, reply)),
             // It was dropped meanwhile.
-            Err(error) if error.reason == Reason::KeyspaceUnknown => {}
+            Err(error) if error.kind() == ErrorKind::KeyspaceUnknown => {}
             Err(error) => return Err(error.into()),
         }
     }
@@ -139,9 +139,9 @@ async fn list_all(options: &Options, output: &mut Output) -> Result<(), Failure>
 /// Prints the state of a partition, what it waits for, and the decisions about it.
 async fn why(args: &Why, options: &Options, output: &mut Output) -> Result<(), Failure> {
     let remote = Remote::connect(options).await?;
-    let reply = remote.explain_partition(args.partition).await.map_err(|error| match error.reason {
+    let reply = remote.explain_partition(args.partition).await.map_err(|error| match error.kind() {
         // There is no such partition. The other commands about partitions report that as a wrong argument, too.
-        Reason::WrongPartition => Error::field("partition", error.message),
+        ErrorKind::WrongPartition => Error::field("partition", error.message),
         _ => error,
     })?;
     check_keyspace(options, args.partition, &reply.keyspace)?;

@@ -9,7 +9,7 @@ use super::{
 };
 use crate::router::{Router, caller::Caller};
 use meridian_base::{
-    error::{Error, Reason},
+    error::{Error, ErrorKind},
     key::Version,
     plant::{Bug, planted},
 };
@@ -60,7 +60,7 @@ impl<C: Caller> Router<C> {
         let options = v1::ReadOptions { at, hold_for: SHORT_HOLD, ..Default::default() };
         match self.probe_keys(reading, keys, &options).await {
             // Old nodes verify only the present. Their partitions reach the time with their first page.
-            Err(error) if error.reason != Reason::VersionMismatch => Err(error),
+            Err(error) if error.kind() != ErrorKind::VersionMismatch => Err(error),
             _ => Ok(at),
         }
     }
@@ -89,12 +89,12 @@ impl<C: Caller> Router<C> {
         for _ in 0..ROUNDS_MAX {
             let probes = probes_of_keys(&self.routing().map(), &target, keys);
             match self.probe_all(&target, probes, options, &|| reading.deadline()).await {
-                Err(error) if error.reason == Reason::CrossPartition => {}
+                Err(error) if error.kind() == ErrorKind::CrossPartition => {}
                 answers => return answers,
             }
         }
         Err(Error::new(
-            Reason::Overloaded,
+            ErrorKind::Overloaded,
             "the partitions of these keys were split or merged during each attempt; try again",
         ))
     }

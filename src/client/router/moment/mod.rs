@@ -27,7 +27,7 @@ use crate::token::{Seen, SessionToken};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use meridian_base::{
-    error::{Error, ErrorKind, Reason},
+    error::{Error, ErrorKind},
     feature::Level,
     key::{PartitionId, Span, Version},
     plant::{Bug, planted},
@@ -232,7 +232,7 @@ impl<C: Caller> Router<C> {
     ) -> Result<Option<Answer>, Error> {
         if self.routing().look().feature_level() < Level::THIRD {
             let message = "one moment of several partitions needs feature level 3: run `meridian cluster upgrade`";
-            return Err(Error::new(Reason::VersionMismatch, message));
+            return Err(Error::new(ErrorKind::VersionMismatch, message));
         }
         if self.are_unchanged(reading, parts).await? {
             self.caller().count_moment("verified");

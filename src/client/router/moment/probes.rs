@@ -15,7 +15,7 @@ use crate::{
 use bytes::Bytes;
 use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
 use meridian_base::{
-    error::{Error, Reason},
+    error::{Error, ErrorKind},
     key::{Layout, PartitionId, Span, Tokens, Version},
 };
 use meridian_placement::Map;
@@ -123,7 +123,7 @@ impl<C: Caller> Router<C> {
         let (probes, proofs): (Vec<Probe>, Vec<Proof>) = probes.into_iter().unzip();
         let options = v1::ReadOptions { consistency: target.level as i32, ..Default::default() };
         let answers = match self.probe_all(&target, probes, &options, &|| reading.deadline()).await {
-            Err(error) if error.reason == Reason::CrossPartition => return Ok(false),
+            Err(error) if error.kind() == ErrorKind::CrossPartition => return Ok(false),
             answers => answers?,
         };
 

@@ -38,7 +38,7 @@ use futures_util::{
     stream::{self, FuturesUnordered},
 };
 use meridian_base::{
-    error::{Error, Reason},
+    error::{Error, ErrorKind},
     grouping::Grouping,
     key::{Layout, Span, Tokens},
     plant::{Bug, planted},
@@ -476,7 +476,7 @@ impl<C: Caller> Router<C> {
             let position = page_token::decode(&cursor.query(), &token)?;
             if position.snapshot.is_some() != (promise == Promise::Required) {
                 let message = "the page token belongs to a scan with another choice of `snapshot`";
-                return Err(Error::new(Reason::PageTokenInvalid, message).in_field("page_token"));
+                return Err(Error::new(ErrorKind::PageTokenInvalid, message).in_field("page_token"));
             }
             cursor.continue_at(position.rest, position.limit);
             position.snapshot.into_iter().for_each(|snapshot| cursor.read_snapshot(snapshot));
@@ -546,10 +546,10 @@ impl<C: Caller> Router<C> {
                     reply.reads.extend(answer.reads);
                     cursor.listed.extend(answer.listed);
                 }
-                Err(error) if is_unavailable(error.reason) && planted(Bug::ScanSkipsSilently) => {
+                Err(error) if is_unavailable(error.kind()) && planted(Bug::ScanSkipsSilently) => {
                     cursor.progress.skip(part.cell);
                 }
-                Err(error) if cursor.skips && is_unavailable(error.reason) => {
+                Err(error) if cursor.skips && is_unavailable(error.kind()) => {
                     let missing = cursor.skip(&part, &map, &error);
                     details_bytes += missing.encoded_len();
                     reply.missing.push(missing);
@@ -602,7 +602,7 @@ impl<C: Caller> Router<C> {
         let read = self.partitions().read(&locate, &mut op, tokens, deadline).await;
         read.map_err(|error| {
             // The error of a node that answered names the partition itself.
-            let is_silent = matches!(error.reason, Reason::Unreachable | Reason::DeadlineExceeded);
+            let is_silent = matches!(error.kind(), ErrorKind::Unreachable | ErrorKind::DeadlineExceeded);
             let partition = query::partition_at(&self.routing().map(), keyspace.id, &part.edge);
             match partition.filter(|_| is_silent) {
                 Some((id, _)) => error.with("partition", id.0),
@@ -635,9 +635,9 @@ fn is_in_session(options: Option<&v1::ReadOptions>) -> bool {
 }
 
 fn nothing_to_wait_for() -> Error {
-    Error::new(Reason::Internal, "a scan has nothing to wait for and is not at its end")
+    Error::new(ErrorKind::Internal, "a scan has nothing to wait for and is not at its end")
 }
 
 fn damaged(error: &prost::DecodeError) -> Error {
-    Error::new(Reason::Internal, format!("the rows of a page cannot be read: {error}"))
+    Error::new(ErrorKind::Internal, format!("the rows of a page cannot be read: {error}"))
 }

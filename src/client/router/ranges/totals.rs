@@ -16,7 +16,7 @@ use crate::{
 use bytes::Bytes;
 use futures_util::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use meridian_base::{
-    error::{Error, Outcome, Reason},
+    error::{Error, ErrorKind, Outcome},
     feature::Level,
     key::{Layout, Span, Tokens},
 };
@@ -158,7 +158,7 @@ impl<C: Caller> Router<C> {
                 return Ok(counted);
             }
         }
-        Err(Error::new(Reason::WrongPartition, "the range was split and merged during each count; count again"))
+        Err(Error::new(ErrorKind::WrongPartition, "the range was split and merged during each count; count again"))
     }
 
     /// Adds up the answers of the partitions.
@@ -282,7 +282,7 @@ impl<C: Caller> Router<C> {
                 flight.push(ask(part));
             }
             let Some((part, result)) = flight.next().await else {
-                return Err((Error::new(Reason::Internal, "a range has nothing to wait for"), true));
+                return Err((Error::new(ErrorKind::Internal, "a range has nothing to wait for"), true));
             };
             let (covered, answer) = result.map_err(|error| (error, flight.is_empty()))?;
             add(answer);

@@ -108,7 +108,7 @@ impl LostPartitions {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use meridian_base::error::Reason;
+    use meridian_base::error::ErrorKind;
     use tokio::time::advance;
 
     const LOST: PartitionId = PartitionId(1);
@@ -116,7 +116,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn requests_are_refused_only_while_many_wait_for_a_partition_that_stays_lost() {
         let partitions = LostPartitions::default();
-        let note = || partitions.note_lost(LOST, Error::new(Reason::NoQuorum, "lost"));
+        let note = || partitions.note_lost(LOST, Error::new(ErrorKind::NoQuorum, "lost"));
         let pause = |partition| partitions.refusal(partition).map(|error| error.retry_after_ms);
         let mut waiting: Vec<Waiting> = std::iter::from_fn(note).collect();
         assert_eq!(waiting.len(), WAITING_MAX);

@@ -24,7 +24,7 @@ use crate::{
     },
 };
 use meridian_base::{
-    error::{Error, Reason},
+    error::{Error, ErrorKind},
     feature::Level,
     key::{NodeId, PartitionId},
 };
@@ -126,7 +126,7 @@ impl<'a> OpenAttempts<'a> {
             let leader = replicas.trusted_leader(to.partition).filter(|leader| needs_leader && !lacks_quorum(*leader));
             if leader.is_some_and(|leader| self.find(to.partition, leader).is_none()) {
                 let message = format!("{} has not answered, and does not lead", to.node);
-                return TurnEnd::Overdue(Error::new(Reason::NotLeader, message));
+                return TurnEnd::Overdue(Error::new(ErrorKind::NotLeader, message));
             }
             if look_at >= silent_end
                 && let Some(error) = pings.no_quorum(to.partition, to.node, SILENT_AFTER + distance)
@@ -138,7 +138,7 @@ impl<'a> OpenAttempts<'a> {
             if look_at >= end {
                 replicas.note_silence(to.node);
                 let message = format!("{} did not answer in time", to.node);
-                return TurnEnd::Overdue(Error::new(Reason::DeadlineExceeded, message));
+                return TurnEnd::Overdue(Error::new(ErrorKind::DeadlineExceeded, message));
             }
             if needs_leader || live_end > silent_end {
                 ping_members(replicas, pings, to.partition);

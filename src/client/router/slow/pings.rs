@@ -4,7 +4,7 @@
 
 use crate::router::{Caller, replicas::Replicas};
 use meridian_base::{
-    error::{Error, Reason},
+    error::{Error, ErrorKind},
     key::{NodeId, PartitionId},
 };
 use meridian_env as env;
@@ -47,7 +47,7 @@ impl Pings {
         let now = Instant::now();
         let mut replicas = self.without_quorum.lock();
         replicas.retain(|known, (at, _)| *known != replica && now - *at < PING_MAX);
-        if answer.reason == Reason::NoQuorum {
+        if answer.kind() == ErrorKind::NoQuorum {
             replicas.insert(replica, (now, answer.clone()));
         }
     }
@@ -77,7 +77,7 @@ async fn ping<C: Caller>(replicas: Arc<Replicas<C>>, pings: Arc<Pings>, partitio
                 replicas.routing().learn(hint);
             }
             pings.note_quorum((partition, node), &error);
-            error.reason == Reason::NotLeader
+            error.kind() == ErrorKind::NotLeader
         }
         other => other.is_some(),
     };

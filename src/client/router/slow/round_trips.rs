@@ -108,6 +108,6 @@ async fn time_ping<C: Caller>(replicas: &Replicas<C>, partition: PartitionId, no
     let began = Instant::now();
     let reply = replicas.ping(node, partition, began + SAMPLE_TIME_MAX).await?;
     let is_lost =
-        matches!(&reply.result, Some(Answer::Error(error)) if is_contact_lost(Error::from(error.clone()).reason));
+        matches!(&reply.result, Some(Answer::Error(error)) if is_contact_lost(Error::from(error.clone()).kind()));
     (!is_lost).then(|| began.elapsed())
 }

@@ -3,7 +3,7 @@
 use super::{Fault, in_5_s, sites::Sites};
 use crate::router::Router;
 use bytes::Bytes;
-use meridian_base::error::{Error, Outcome, Reason};
+use meridian_base::error::{Error, ErrorKind, Outcome};
 use meridian_proto::{
     op::{Answer, Op},
     v1::{self, batch_item, batch_item_reply},
@@ -51,7 +51,7 @@ async fn each_partition_gets_one_bundle() {
 
 #[tokio::test(start_paused = true)]
 async fn rows_whose_answers_are_lost_are_applied_once_also_after_a_split_a_merge_or_an_election() {
-    for fault in [Fault::AnswerLost, Fault::AnswerHangs, Fault::RequestLost, Fault::Refused(Reason::Overloaded)] {
+    for fault in [Fault::AnswerLost, Fault::AnswerHangs, Fault::RequestLost, Fault::Refused(ErrorKind::Overloaded)] {
         for change in ["none", "split", "merge", "election"] {
             let router = two_partitions();
             let state = &router.caller().fake.state;
@@ -90,9 +90,9 @@ async fn each_row_of_a_bundle_has_its_own_error() {
     let missing = batch_item::Op::Delete(v1::DeleteRequest { key: "b".into(), must_exist: true, ..Default::default() });
     let results = write(&router, vec![increment("a", 1), missing, increment("c", 0), increment("d", 4)]).await;
     let results: Vec<_> =
-        results.into_iter().map(|result| result.map_err(|error| (error.reason, error.outcome))).collect();
-    let refused = |reason| Err((reason, Some(Outcome::NotApplied)));
-    assert_eq!(results, [Ok(Some(1)), refused(Reason::NotFound), refused(Reason::InvalidField), Ok(Some(4))]);
+        results.into_iter().map(|result| result.map_err(|error| (error.kind(), error.outcome))).collect();
+    let refused = |kind| Err((kind, Some(Outcome::NotApplied)));
+    assert_eq!(results, [Ok(Some(1)), refused(ErrorKind::NotFound), refused(ErrorKind::InvalidField), Ok(Some(4))]);
 }
 
 #[tokio::test(start_paused = true)]

@@ -7,7 +7,7 @@ use super::{
 use crate::token::SessionToken;
 use bytes::Bytes;
 use meridian_base::{
-    error::{Error, Outcome, Reason},
+    error::{Error, ErrorKind, Outcome},
     key::{KeyKind, Layout, NodeId, integer_key, position_of_token},
 };
 use meridian_proto::v1::{self, batch_item, batch_item_reply, reply, request};
@@ -99,10 +99,10 @@ async fn a_lost_answer_does_not_apply_a_write_twice() {
 #[tokio::test(start_paused = true)]
 async fn a_write_that_may_have_been_proposed_is_never_reported_as_not_applied() {
     let (router, fake) = ordered(&[]);
-    fake.state.lock().faults = vec![Fault::Refused(Reason::Unreachable); 200];
+    fake.state.lock().faults = vec![Fault::Refused(ErrorKind::Unreachable); 200];
     fake.state.lock().faults[0] = Fault::AnswerLost;
     let error = put(&router, "a").await.unwrap_err();
-    assert_eq!((error.reason, error.outcome), (Reason::OutcomeUnknown, Some(Outcome::Unknown)));
+    assert_eq!((error.kind(), error.outcome), (ErrorKind::OutcomeUnknown, Some(Outcome::Unknown)));
     assert_eq!(fake.state.lock().applied[b"a".as_ref()], 1);
 
     fake.state.lock().down = [1, 2, 3].into();
@@ -116,7 +116,7 @@ async fn an_error_from_the_log_means_that_no_earlier_attempt_was_applied() {
     fake.state.lock().faults = vec![Fault::RequestLost];
     let delete = v1::DeleteRequest { key: "a".into(), must_exist: true, ..Default::default() };
     let error = run(&router, request::Op::Delete(delete)).await.unwrap_err();
-    assert_eq!((error.reason, error.outcome), (Reason::NotFound, Some(Outcome::NotApplied)));
+    assert_eq!((error.kind(), error.outcome), (ErrorKind::NotFound, Some(Outcome::NotApplied)));
 }
 
 #[tokio::test(start_paused = true)]
@@ -130,7 +130,7 @@ async fn without_a_quorum_a_request_fails_within_a_second_and_names_what_still_w
     }
     let began = Instant::now();
     let error = put(&router, "a").await.unwrap_err();
-    assert_eq!((error.reason, error.outcome), (Reason::NoQuorum, Some(Outcome::NotApplied)));
+    assert_eq!((error.kind(), error.outcome), (ErrorKind::NoQuorum, Some(Outcome::NotApplied)));
     let fact = |name| error.metadata.iter().find(|(known, _)| known == name).map(|(_, value)| value.as_str());
     let asked = fact("asked").unwrap();
     assert!(asked.contains("n1: NO_QUORUM") && asked.contains("n3: UNREACHABLE"), "{error:?}");
@@ -186,7 +186,7 @@ async fn the_deadline_holds_when_nobody_answers() {
     let began = Instant::now();
     let error = get(&router, "a", v1::Consistency::Linearizable).await.unwrap_err();
     assert!(began.elapsed() <= Duration::from_secs(5), "{:?}", began.elapsed());
-    assert_eq!((error.reason, error.outcome), (Reason::DeadlineExceeded, None));
+    assert_eq!((error.kind(), error.outcome), (ErrorKind::DeadlineExceeded, None));
     // A write opens a session first, and no node answers that either. So nothing was proposed.
     let error = put(&router, "a").await.unwrap_err();
     assert_eq!(error.outcome, Some(Outcome::NotApplied), "{error}");
@@ -254,7 +254,7 @@ async fn a_read_degrades_only_when_asked_and_says_so() {
     fake.state.lock().lead(0, None);
     fake.state.lock().no_quorum.insert(1);
     let error = get(&router, "a", v1::Consistency::Linearizable).await.unwrap_err();
-    assert_eq!(error.reason, Reason::NoQuorum);
+    assert_eq!(error.kind(), ErrorKind::NoQuorum);
     let degrade = v1::ReadOptions { on_unavailable: v1::OnUnavailable::Degrade as i32, ..Default::default() };
     let reply = get_with(&router, "a", degrade.clone()).await.unwrap();
     assert!(reply.found && reply.read.unwrap().degraded);
@@ -273,11 +273,11 @@ async fn a_read_degrades_only_when_asked_and_says_so() {
 async fn another_replica_is_asked_if_one_is_too_stale() {
     let (router, fake) = ordered(&[]);
     fake.state.lock().put("a", "1");
-    fake.state.lock().faults = vec![Fault::Refused(Reason::TooStale); 2];
+    fake.state.lock().faults = vec![Fault::Refused(ErrorKind::TooStale); 2];
     assert!(get(&router, "a", v1::Consistency::Bounded).await.unwrap().found);
-    fake.state.lock().faults = vec![Fault::Refused(Reason::TooStale); 200];
+    fake.state.lock().faults = vec![Fault::Refused(ErrorKind::TooStale); 200];
     let error = get(&router, "a", v1::Consistency::Bounded).await.unwrap_err();
-    assert_eq!(error.reason, Reason::TooStale);
+    assert_eq!(error.kind(), ErrorKind::TooStale);
 }
 
 #[tokio::test(start_paused = true)]
@@ -305,7 +305,7 @@ async fn a_timeout_after_a_split_is_not_blamed_on_the_former_partition() {
     }
 
     let error = get(&router, "z", v1::Consistency::Linearizable).await.unwrap_err();
-    assert_eq!(error.reason, Reason::DeadlineExceeded, "{error}");
+    assert_eq!(error.kind(), ErrorKind::DeadlineExceeded, "{error}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -340,7 +340,7 @@ async fn a_forgotten_session_is_replaced_only_if_no_attempt_may_have_been_applie
         state.faults = vec![Fault::RequestLost];
     }
     let error = put(&router, "c").await.unwrap_err();
-    assert_eq!((error.reason, error.outcome), (Reason::OutcomeUnknown, Some(Outcome::Unknown)));
+    assert_eq!((error.kind(), error.outcome), (ErrorKind::OutcomeUnknown, Some(Outcome::Unknown)));
     assert_eq!(fake.state.lock().sessions, 2, "a write that may have been proposed does not go into a second session");
 }
 
@@ -356,7 +356,7 @@ async fn a_session_of_a_node_whose_clock_is_ahead_is_replaced_by_one_of_another(
     fake.state.lock().ahead = nodes.into_iter().collect();
     fake.state.lock().forgotten = 100;
     let error = put(&router, "c").await.unwrap_err();
-    assert_eq!((error.reason, error.outcome), (Reason::SessionAhead, Some(Outcome::NotApplied)));
+    assert_eq!((error.kind(), error.outcome), (ErrorKind::SessionAhead, Some(Outcome::NotApplied)));
 }
 
 #[tokio::test(start_paused = true)]
@@ -385,7 +385,7 @@ async fn if_the_session_of_a_caller_was_forgotten_the_outcome_is_unknown() {
         fake.state.lock().faults = faults;
         let put = v1::PutRequest { key: "a".into(), session: Some(session.clone()), ..Default::default() };
         let error = run(&router, request::Op::Put(put)).await.unwrap_err();
-        assert_eq!((error.reason, error.outcome), (Reason::SessionExpired, Some(Outcome::Unknown)));
+        assert_eq!((error.kind(), error.outcome), (ErrorKind::SessionExpired, Some(Outcome::Unknown)));
         assert_eq!(error.metadata.iter().any(|(name, _)| name == "this_attempt"), is_attempt_known);
     }
 }
@@ -406,7 +406,7 @@ async fn the_session_of_a_caller_is_sent_unchanged() {
 #[tokio::test(start_paused = true)]
 async fn an_overloaded_leader_is_asked_again_after_a_pause_and_no_other_node_is() {
     let (router, fake) = ordered(&[]);
-    fake.state.lock().faults = vec![Fault::Refused(Reason::Overloaded); 5];
+    fake.state.lock().faults = vec![Fault::Refused(ErrorKind::Overloaded); 5];
     let began = Instant::now();
     assert!(put(&router, "a").await.unwrap().applied);
     assert_eq!(fake.state.lock().calls, [(1, "write"); 6], "no other node is asked");
@@ -417,11 +417,11 @@ async fn an_overloaded_leader_is_asked_again_after_a_pause_and_no_other_node_is(
 #[tokio::test(start_paused = true)]
 async fn retries_are_few_while_a_node_stays_overloaded() {
     let (router, fake) = ordered(&[]);
-    fake.state.lock().faults = vec![Fault::Refused(Reason::Overloaded); 100_000];
+    fake.state.lock().faults = vec![Fault::Refused(ErrorKind::Overloaded); 100_000];
     let requests = 2_000;
     for _ in 0..requests {
         let error = put(&router, "a").await.unwrap_err();
-        assert_eq!((error.reason, error.outcome), (Reason::Overloaded, Some(Outcome::NotApplied)));
+        assert_eq!((error.kind(), error.outcome), (ErrorKind::Overloaded, Some(Outcome::NotApplied)));
         assert!(error.retry_after_ms > 0);
     }
     let repeated = fake.state.lock().calls.len() - requests;
@@ -433,9 +433,9 @@ async fn retries_are_few_while_a_node_stays_overloaded() {
 #[tokio::test(start_paused = true)]
 async fn a_write_is_not_repeated_while_memory_is_full() {
     let (router, fake) = ordered(&[]);
-    fake.state.lock().faults = vec![Fault::Refused(Reason::MemoryFull)];
+    fake.state.lock().faults = vec![Fault::Refused(ErrorKind::MemoryFull)];
     let error = put(&router, "a").await.unwrap_err();
-    assert_eq!((error.reason, error.outcome), (Reason::MemoryFull, Some(Outcome::NotApplied)));
+    assert_eq!((error.kind(), error.outcome), (ErrorKind::MemoryFull, Some(Outcome::NotApplied)));
     assert_eq!(fake.state.lock().calls.len(), 1);
 }
 
@@ -454,10 +454,10 @@ async fn an_invalid_request_is_refused_without_a_call() {
         }),
     ];
     for op in wrong {
-        assert_eq!(run(&router, op).await.unwrap_err().reason, Reason::InvalidField);
+        assert_eq!(run(&router, op).await.unwrap_err().kind(), ErrorKind::InvalidField);
     }
     let unknown = request::Op::Get(v1::GetRequest { keyspace: "nowhere".into(), ..Default::default() });
-    assert_eq!(run(&router, unknown).await.unwrap_err().reason, Reason::KeyspaceUnknown);
+    assert_eq!(run(&router, unknown).await.unwrap_err().kind(), ErrorKind::KeyspaceUnknown);
     assert!(fake.state.lock().calls.is_empty());
 }
 
@@ -474,7 +474,7 @@ async fn integers_outside_of_the_keyspace_are_refused() {
     let put = |n| request::Op::Put(v1::PutRequest { key: integer_key(n), ..Default::default() });
     assert!(run(&router, put(9)).await.is_ok());
     let error = run(&router, put(10)).await.unwrap_err();
-    assert_eq!((error.reason, error.outcome), (Reason::KeyOutOfDomain, Some(Outcome::NotApplied)));
+    assert_eq!((error.kind(), error.outcome), (ErrorKind::KeyOutOfDomain, Some(Outcome::NotApplied)));
 }
 
 fn item(key: &'static str) -> v1::BatchItem {
@@ -493,9 +493,9 @@ async fn below_feature_level_3_an_atomic_batch_must_lie_in_one_partition() {
     };
     assert!(run(&router, batch(&["a", "b"], true)).await.is_ok());
     let error = run(&router, batch(&["a", "z"], true)).await.unwrap_err();
-    assert_eq!((error.reason, error.outcome), (Reason::CrossPartition, Some(Outcome::NotApplied)));
+    assert_eq!((error.kind(), error.outcome), (ErrorKind::CrossPartition, Some(Outcome::NotApplied)));
     assert!(error.message.contains("p1: 1, p2: 1"), "{error}");
-    assert_eq!(run(&router, batch(&["a", "a"], false)).await.unwrap_err().reason, Reason::InvalidField);
+    assert_eq!(run(&router, batch(&["a", "a"], false)).await.unwrap_err().kind(), ErrorKind::InvalidField);
 
     fake.state.lock().faults = vec![Fault::AnswerLost];
     fake.state.lock().split(&"f".into(), true);

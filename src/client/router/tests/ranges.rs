@@ -11,7 +11,7 @@ use crate::{
 use bytes::Bytes;
 use futures_util::StreamExt as _;
 use meridian_base::{
-    error::{Error, Reason},
+    error::{Error, ErrorKind},
     feature::Level,
     key::{Layout, Span, position, position_of_token, token},
 };
@@ -85,8 +85,8 @@ fn event() -> impl Strategy<Value = Event> {
         1 => Just(Event::AllUp),
         1 => prop_oneof![
             Just(Fault::AnswerLost),
-            Just(Fault::Refused(Reason::LeaderUnknown)),
-            Just(Fault::Refused(Reason::Overloaded)),
+            Just(Fault::Refused(ErrorKind::LeaderUnknown)),
+            Just(Fault::Refused(ErrorKind::Overloaded)),
         ].prop_map(Event::Fault),
         1 => (1..6_usize).prop_map(Event::RowsMax),
     ]
@@ -350,7 +350,7 @@ async fn a_page_token_belongs_to_its_query() {
     let scan = v1::ScanRequest { page_rows: 1, ..Default::default() };
     let token = page(&router, scan.clone()).await.unwrap().next_page_token;
     let other = v1::ScanRequest { page_token: token.clone(), keys_only: true, ..scan.clone() };
-    assert_eq!(page(&router, other).await.unwrap_err().reason, Reason::PageTokenInvalid);
+    assert_eq!(page(&router, other).await.unwrap_err().kind(), ErrorKind::PageTokenInvalid);
     let same = page(&router, v1::ScanRequest { page_token: token, ..scan }).await.unwrap();
     assert_eq!(same.rows[0].key, "b");
 }
@@ -361,7 +361,7 @@ async fn a_partition_that_cannot_answer_fails_the_page_or_is_reported() {
     rows(&fake, &["a1", "b1", "c1"]);
     fake.state.lock().no_quorum.insert(2);
     let error = page(&router, v1::ScanRequest::default()).await.unwrap_err();
-    assert_eq!(error.reason, Reason::NoQuorum);
+    assert_eq!(error.kind(), ErrorKind::NoQuorum);
     let on_partition_failure = v1::OnPartitionFailure::Skip as i32;
     let reply = page(&router, v1::ScanRequest { on_partition_failure, ..Default::default() }).await.unwrap();
     let keys: Vec<_> = reply.rows.iter().map(|row| row.key.clone()).collect();
@@ -392,7 +392,7 @@ async fn a_stream_ends_with_its_error() {
     let pages: Vec<_> = router.scan_pages(scan, Duration::from_secs(5)).collect().await;
     assert_eq!(pages.len(), 2);
     assert_eq!(pages[0].as_ref().unwrap().rows[0].key, "a1");
-    assert_eq!(pages[1].as_ref().unwrap_err().reason, Reason::NoQuorum);
+    assert_eq!(pages[1].as_ref().unwrap_err().kind(), ErrorKind::NoQuorum);
 }
 
 #[tokio::test(start_paused = true)]
@@ -404,7 +404,7 @@ async fn pages_of_a_stream_are_small_and_a_page_size_above_the_limit_is_refused(
     let lengths = async |page_rows| {
         let scan = v1::ScanRequest { page_rows, ..Default::default() };
         let pages: Vec<_> = router.scan_pages(scan, Duration::from_secs(5)).collect().await;
-        pages.into_iter().map(|page| page.map(|page| page.rows.len()).map_err(|error| error.reason)).collect::<Vec<_>>()
+        pages.into_iter().map(|page| page.map(|page| page.rows.len()).map_err(|error| error.kind())).collect::<Vec<_>>()
     };
     assert_eq!(lengths(0).await, [Ok(1_000), Ok(1_000), Ok(1_000)]);
     assert_eq!(lengths(10_000).await, [Ok(2_500), Ok(500)]);
@@ -419,7 +419,7 @@ async fn an_inverted_range_is_refused_and_an_empty_one_needs_no_request() {
         Some(v1::KeyRange { lower: bound(low, true), upper: bound(high, false) })
     };
     let scan = |range| v1::ScanRequest { range, ..Default::default() };
-    assert_eq!(page(&router, scan(range("b", "a"))).await.unwrap_err().reason, Reason::RangeInverted);
+    assert_eq!(page(&router, scan(range("b", "a"))).await.unwrap_err().kind(), ErrorKind::RangeInverted);
     let empty = page(&router, scan(range("a", "a"))).await.unwrap();
     assert!(empty.rows.is_empty() && empty.next_page_token.is_empty());
     assert!(fake.state.lock().calls.is_empty());
@@ -451,7 +451,7 @@ async fn a_range_delete_that_failed_in_one_partition_has_an_unknown_outcome() {
     rows(&fake, &["a1", "b1"]);
     fake.state.lock().no_quorum.insert(2);
     let error = run(&router, request::Op::DeleteRange(v1::DeleteRangeRequest::default())).await.unwrap_err();
-    assert_eq!(error.reason, Reason::NoQuorum);
+    assert_eq!(error.kind(), ErrorKind::NoQuorum);
     assert_eq!(error.outcome, Some(meridian_base::error::Outcome::Unknown));
     assert!(error.metadata.iter().any(|(name, value)| name == "deleted_at_least" && value == "1"), "{error:?}");
 }
@@ -539,21 +539,21 @@ async fn the_parts_of_a_scan_have_each_row_once() {
         assert_eq!((read.iter().map(Vec::len).collect::<Vec<_>>(), read.concat()), (sizes, keys[100..].to_vec()));
     }
     let limited = v1::ScanRequest { limit: Some(5), ..scan };
-    assert_eq!(router.split_scan(limited, 2, in_5_s()).await.unwrap_err().reason, Reason::InvalidField);
+    assert_eq!(router.split_scan(limited, 2, in_5_s()).await.unwrap_err().kind(), ErrorKind::InvalidField);
 }
 
 #[tokio::test(start_paused = true)]
 async fn an_offset_counts_the_partitions_before_its_page_and_needs_none_behind_it() {
     let (router, fake, keys) = large_partitions();
     let scan = v1::ScanRequest { offset: 1_050, limit: Some(3), ..Default::default() };
-    assert_eq!(page(&router, scan.clone()).await.unwrap_err().reason, Reason::VersionMismatch);
+    assert_eq!(page(&router, scan.clone()).await.unwrap_err().kind(), ErrorKind::VersionMismatch);
     assert!(fake.state.lock().calls.is_empty(), "an older node would ignore the offset");
     fake.set_level(Level::SIXTH);
     fake.state.lock().no_quorum.insert(7);
     assert_eq!(keys_of(&router, scan.clone()).await, keys[1_050..1_053]);
     assert_eq!(fake.state.lock().calls.iter().filter(|(_, name)| *name == "scan").count(), 2);
     fake.state.lock().no_quorum.insert(3);
-    assert_eq!(page(&router, scan).await.unwrap_err().reason, Reason::NoQuorum);
+    assert_eq!(page(&router, scan).await.unwrap_err().kind(), ErrorKind::NoQuorum);
 }
 
 #[tokio::test(start_paused = true)]

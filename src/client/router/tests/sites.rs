@@ -7,7 +7,7 @@ use crate::{
 };
 use bytes::Bytes;
 use meridian_base::{
-    error::{Error, Hint, Reason},
+    error::{Error, ErrorKind, Hint},
     feature::Level,
     key::{Layout, NodeId, PartitionId},
 };
@@ -80,7 +80,7 @@ impl Caller for Sites {
             self.pings.lock().push(to.0);
         } else if *self.isolated.lock() == Some(to.0) && !is_eventual {
             self.fake.state.lock().calls.push((to.0, "refused"));
-            let error = Error::new(Reason::NoQuorum, "isolated");
+            let error = Error::new(ErrorKind::NoQuorum, "isolated");
             return Ok(op::Reply { id: 0, result: Some(Answer::Error((&error).into())) });
         }
         self.fake.send(to, request, deadline).await

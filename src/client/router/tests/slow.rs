@@ -8,7 +8,7 @@ use crate::{
 use bytes::Bytes;
 use futures_util::{StreamExt as _, future::BoxFuture};
 use meridian_base::{
-    error::{Error, Outcome, Reason},
+    error::{Error, ErrorKind, Outcome},
     key::{Layout, NodeId},
 };
 use meridian_placement::MapDelta;
@@ -60,7 +60,7 @@ impl Caller for Way {
 
     async fn send(&self, to: NodeId, request: Outgoing<'_>, deadline: Instant) -> Result<op::Reply, Error> {
         if self.is_leader_hidden && to == NodeId(1) {
-            return Err(Error::new(Reason::Unreachable, "no route").outcome(Outcome::NotApplied));
+            return Err(Error::new(ErrorKind::Unreachable, "no route").outcome(Outcome::NotApplied));
         }
         let is_put = matches!(request.op, Op::Put(_));
         if is_put && request.route.is_none() {
@@ -69,7 +69,7 @@ impl Caller for Way {
         }
         let reply = self.fake.send(to, request, deadline).await;
         let time = if is_put && to == NodeId(1) { self.delay + self.commit_time } else { self.delay };
-        let late = |_| Error::new(Reason::DeadlineExceeded, "late").outcome(Outcome::Unknown);
+        let late = |_| Error::new(ErrorKind::DeadlineExceeded, "late").outcome(Outcome::Unknown);
         timeout_at(deadline, sleep(time)).await.map_err(late)?;
         reply
     }
@@ -176,7 +176,7 @@ async fn a_read_fails_soon_if_the_leader_and_a_follower_are_slow_to_say_that_the
     router.caller().fake.state.lock().no_quorum.extend([1, 2, 3]);
     let began = Instant::now();
     let mut get = Op::Get(v1::GetRequest { key: "a".into(), ..Default::default() });
-    assert_eq!(router.execute_op(&mut get, in_5_s()).await.unwrap_err().reason, Reason::NoQuorum);
+    assert_eq!(router.execute_op(&mut get, in_5_s()).await.unwrap_err().kind(), ErrorKind::NoQuorum);
     assert!(began.elapsed() < Duration::from_secs(2), "{:?}", began.elapsed());
 }
 

@@ -20,7 +20,7 @@ mod remembered;
 
 use bytes::Bytes;
 use meridian_base::{
-    error::{Error, Outcome, Reason},
+    error::{Error, ErrorKind, Outcome},
     key::{NodeId, PartitionId},
 };
 use meridian_proto::{
@@ -190,7 +190,7 @@ impl WriteSessions {
 }
 
 pub(super) fn no_session_in_time() -> Error {
-    Error::new(Reason::DeadlineExceeded, "the deadline passed before the write had a session")
+    Error::new(ErrorKind::DeadlineExceeded, "the deadline passed before the write had a session")
         .outcome(Outcome::NotApplied)
 }
 
@@ -304,6 +304,6 @@ mod tests {
             late = sessions.next_or_open(deadline, std::future::pending) => late.unwrap_err(),
             () = tokio::time::sleep_until(deadline + Duration::from_secs(1)) => panic!("it still waits"),
         };
-        assert_eq!((error.reason, error.outcome), (Reason::DeadlineExceeded, Some(Outcome::NotApplied)));
+        assert_eq!((error.kind(), error.outcome), (ErrorKind::DeadlineExceeded, Some(Outcome::NotApplied)));
     }
 }

@@ -34,7 +34,7 @@ use crate::{
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use futures_util::future::BoxFuture;
 use meridian_base::{
-    error::{Error, Outcome, Reason},
+    error::{Error, ErrorKind, Outcome},
     feature::Level,
     key::{KeyspaceId, NodeId, PartitionId, version_at},
     plant::{Bug, planted},
@@ -369,10 +369,10 @@ async fn merge_for(
         match node.driver().execute(&Command::StartMerge { pair, bounds }, deadline).await {
             Ok(placement::Reply::Merging { map_version: since }) => break (pair, since),
             Ok(other) => {
-                return Err(Error::new(Reason::Internal, format!("the placement driver answered {other:?}")));
+                return Err(Error::new(ErrorKind::Internal, format!("the placement driver answered {other:?}")));
             }
             // A partition is changing in another way, or this node's map is old. The next map may allow the merge.
-            Err(error) if error.reason == Reason::WrongPartition => {
+            Err(error) if error.kind() == ErrorKind::WrongPartition => {
                 timeout_at(deadline, node.routing.changed_since(seen)).await.map_err(|_elapsed| error)?;
             }
             Err(error) => return Err(error),
@@ -392,12 +392,12 @@ async fn merge_for(
                      bytes; it was withdrawn, and both are as before",
                     MERGE_TIME_MAX.as_secs()
                 );
-                return Err(Error::new(Reason::Overloaded, message).outcome(Outcome::NotApplied));
+                return Err(Error::new(ErrorKind::Overloaded, message).outcome(Outcome::NotApplied));
             }
         }
         timeout_at(deadline, node.routing.changed_since(seen)).await.map_err(|_elapsed| {
             let message = format!("{right} was not merged into {left} before the deadline; the merge continues");
-            Error::new(Reason::DeadlineExceeded, message).outcome(Outcome::Unknown)
+            Error::new(ErrorKind::DeadlineExceeded, message).outcome(Outcome::Unknown)
         })?;
     }
 }

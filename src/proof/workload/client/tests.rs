@@ -66,8 +66,8 @@ fn written() -> Result<Answer, Error> {
     Ok(Answer::Write(v1::WriteReply { applied: true, version: 5, info, ..Default::default() }))
 }
 
-fn error(reason: Reason, outcome: Outcome) -> Result<Answer, Error> {
-    Err(Error::new(reason, "prepared by the test").outcome(outcome))
+fn error(kind: ErrorKind, outcome: Outcome) -> Result<Answer, Error> {
+    Err(Error::new(kind, "prepared by the test").outcome(outcome))
 }
 
 #[tokio::test(start_paused = true)]
@@ -76,8 +76,8 @@ async fn a_write_is_repeated_with_its_sequence_number_until_there_is_a_reply() {
         0,
         0.0,
         vec![
-            error(Reason::Unreachable, Outcome::NotApplied),
-            error(Reason::OutcomeUnknown, Outcome::Unknown),
+            error(ErrorKind::Unreachable, Outcome::NotApplied),
+            error(ErrorKind::OutcomeUnknown, Outcome::Unknown),
             written(),
             written(),
         ],
@@ -97,9 +97,9 @@ async fn a_write_ends_as_info_if_any_attempt_had_an_unknown_outcome() {
         0,
         0.0,
         vec![
-            error(Reason::OutcomeUnknown, Outcome::Unknown),
-            error(Reason::SessionExpired, Outcome::NotApplied),
-            error(Reason::KeyspaceUnknown, Outcome::NotApplied),
+            error(ErrorKind::OutcomeUnknown, Outcome::Unknown),
+            error(ErrorKind::SessionExpired, Outcome::NotApplied),
+            error(ErrorKind::KeyspaceUnknown, Outcome::NotApplied),
         ],
     );
     let first = client.invoke(&put()).await;
@@ -125,7 +125,7 @@ async fn without_a_write_session_no_write_is_repeated_and_no_reply_dropped() {
     let (mut client, script) = client(
         1,
         1.0,
-        vec![written(), error(Reason::Unreachable, Outcome::Unknown), Err(Error::new(Reason::NoQuorum, "alone"))],
+        vec![written(), error(ErrorKind::Unreachable, Outcome::Unknown), Err(Error::new(ErrorKind::NoQuorum, "alone"))],
     );
     assert_eq!(client.invoke(&put()).await.kind, Kind::Ok);
     assert_eq!(client.invoke(&put()).await.kind, Kind::Info);

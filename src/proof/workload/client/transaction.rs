@@ -9,7 +9,7 @@ use crate::{
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
 use meridian_base::{
-    error::{Error, Outcome, Reason},
+    error::{Error, ErrorKind, Outcome},
     key::{Span, successor},
 };
 use meridian_client::{query, transaction_reads::Reads};
@@ -85,7 +85,7 @@ impl Client {
                     event.srv = served_all(found.served);
                     return;
                 }
-                Run::Changed => (Error::new(Reason::Overloaded, "a list changed each time"), false),
+                Run::Changed => (Error::new(ErrorKind::Overloaded, "a list changed each time"), false),
                 Run::Failed { error, maybe_applied } => (error, maybe_applied),
             };
             let pause = Duration::from_millis(self.rng.random_range(RETRY_PAUSE_MS));
@@ -127,7 +127,10 @@ impl Client {
             Ok(Answer::Transact(_)) => Run::Changed,
             reply => {
                 let error = reply.err().unwrap_or_else(wrong_reply);
-                if matches!(error.reason, Reason::SessionExpired | Reason::SessionAhead | Reason::SequenceReused) {
+                if matches!(
+                    error.kind(),
+                    ErrorKind::SessionExpired | ErrorKind::SessionAhead | ErrorKind::SequenceReused
+                ) {
                     self.write_session = None;
                 }
                 let maybe_applied = attempts.maybe_applied || error.outcome != Some(Outcome::NotApplied);

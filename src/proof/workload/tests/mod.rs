@@ -159,7 +159,7 @@ async fn a_final_read_that_never_succeeds_is_named_in_the_error() {
             _: meridian_proto::op::Request,
             _: Instant,
         ) -> futures_util::future::BoxFuture<'_, Result<meridian_proto::op::Answer, Error>> {
-            Box::pin(async { Err(Error::new(Reason::NoQuorum, "alone")) })
+            Box::pin(async { Err(Error::new(ErrorKind::NoQuorum, "alone")) })
         }
 
         fn lease(&self, _: meridian_proto::v1::LeaseRequest, _: Instant) -> crate::gateway::LeaseAnswer<'_> {

@@ -5,7 +5,7 @@ use crate::gateway::{Gateway, LeaseAnswer};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use meridian_base::{
-    error::{Error, Outcome, Reason},
+    error::{Error, ErrorKind, Outcome},
     key::{KeyKind, PartitionId},
 };
 use meridian_client::{
@@ -93,17 +93,17 @@ impl Gateway for Node {
             self.delay().await;
             let lost = self.model.lock().rng.random_range(0..100);
             if lost < 3 {
-                return Err(Error::new(Reason::Unreachable, "refused").outcome(Outcome::NotApplied));
+                return Err(Error::new(ErrorKind::Unreachable, "refused").outcome(Outcome::NotApplied));
             }
             if lost < 5 {
                 // The write is not applied, but the client cannot know that.
                 sleep(deadline.saturating_duration_since(Instant::now())).await;
-                return Err(Error::new(Reason::OutcomeUnknown, "no answer").outcome(Outcome::Unknown));
+                return Err(Error::new(ErrorKind::OutcomeUnknown, "no answer").outcome(Outcome::Unknown));
             }
             let result = self.model.lock().reply(op, self.number);
             self.delay().await;
             if (5..8).contains(&lost) {
-                return Err(Error::new(Reason::Unreachable, "the answer was lost").outcome(Outcome::Unknown));
+                return Err(Error::new(ErrorKind::Unreachable, "the answer was lost").outcome(Outcome::Unknown));
             }
             Ok(result)
         })

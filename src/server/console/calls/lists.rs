@@ -6,7 +6,7 @@ use super::{super::text, Asked, DEADLINE, VALUE_SHOWN_MAX, read_json, unexpected
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
 use meridian_base::{
-    error::{Error, Reason},
+    error::{Error, ErrorKind},
     feature::Level,
     key::Layout,
 };
@@ -158,7 +158,7 @@ fn check_time(until: Instant) -> Result<(), Error> {
     if Instant::now() < until {
         return Ok(());
     }
-    Err(Error::new(Reason::DeadlineExceeded, "reading this page takes too long; choose a longer prefix"))
+    Err(Error::new(ErrorKind::DeadlineExceeded, "reading this page takes too long; choose a longer prefix"))
 }
 
 /// The folders from the top down to a prefix. Each has its name, and its length as a prefix.

@@ -3,7 +3,7 @@
 use super::{Active, Nemesis, split_points};
 use crate::faults::Target;
 use meridian_base::{
-    error::Reason,
+    error::ErrorKind,
     key::{KeyKind, Layout},
 };
 use meridian_env::spawn;
@@ -92,7 +92,7 @@ impl Nemesis {
             spawn(async move {
                 match merge_partitions(&life.node, id, None, Instant::now() + DRIVE_DEADLINE).await {
                     Ok(_) => world.count("merged"),
-                    Err(error) if error.reason == Reason::Overloaded => world.count("merges-cancelled"),
+                    Err(error) if error.kind() == ErrorKind::Overloaded => world.count("merges-cancelled"),
                     Err(error) => world.note(format_args!("{id} is not merged: {error}")),
                 }
             })

@@ -8,7 +8,7 @@ mod queries;
 
 use super::context::{Context, pause};
 use meridian_base::{
-    error::{Outcome, Reason},
+    error::{ErrorKind, Outcome},
     feature::Level,
 };
 use meridian_env::spawn;
@@ -179,8 +179,8 @@ impl Reader {
         let answer = self.context.send(n, op.clone()).await;
         if let Err(error) = &answer
             && matches!(
-                error.reason,
-                Reason::InvalidField | Reason::RangeInverted | Reason::PageTokenInvalid | Reason::Internal
+                error.kind(),
+                ErrorKind::InvalidField | ErrorKind::RangeInverted | ErrorKind::PageTokenInvalid | ErrorKind::Internal
             )
         {
             self.context.fail("valid-read-refused", format!("{op:?}: {error:?}"));

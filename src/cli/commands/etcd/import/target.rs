@@ -7,7 +7,7 @@ use crate::{commands::etcd::access::Access, failure::Failure, remote::Remote};
 use anyhow::anyhow;
 use bytes::Bytes;
 use meridian_base::{
-    error::{Error, ErrorKind, Outcome, Reason},
+    error::{Error, ErrorKind, Outcome},
     key::Span,
 };
 use meridian_client::query::range_of_span;
@@ -230,6 +230,7 @@ pub(super) async fn insist<T>(
 pub(super) fn may_pass(error: &Error) -> bool {
     let needs_operator = matches!(error.kind(), ErrorKind::QuotaExceeded | ErrorKind::MemoryFull | ErrorKind::DiskFull);
     // A node may not know a new store yet.
-    let is_late = matches!(error.reason, Reason::DeadlineExceeded | Reason::OutcomeUnknown | Reason::KeyspaceUnknown);
+    let is_late =
+        matches!(error.kind(), ErrorKind::DeadlineExceeded | ErrorKind::OutcomeUnknown | ErrorKind::KeyspaceUnknown);
     !needs_operator && (error.is_retryable() || is_late || error.outcome == Some(Outcome::Unknown))
 }
