@@ -3,7 +3,7 @@
   <modelVersion>4.0.0</modelVersion>
   <groupId>io.meridian</groupId>
   <artifactId>meridian-client</artifactId>
-  <version>0.8.0</version>
+  <version>0.9.0</version>
   <description>The client of Meridian, a strongly consistent, distributed, in-memory key-value store</description>
   <licenses><license><name>Apache-2.0</name></license></licenses>
 

@@ -11,7 +11,7 @@
   </properties>
 
   <dependencies>
-    <dependency><groupId>io.meridian</groupId><artifactId>meridian-client</artifactId><version>0.8.0</version></dependency>
+    <dependency><groupId>io.meridian</groupId><artifactId>meridian-client</artifactId><version>0.9.0</version></dependency>
     <!-- For the examples of the page. -->
     <dependency><groupId>com.google.code.gson</groupId><artifactId>gson</artifactId><version>2.15.0</version></dependency>
     <dependency><groupId>io.opentelemetry</groupId><artifactId>opentelemetry-sdk</artifactId><version>1.69.1</version><scope>provided</scope></dependency>
