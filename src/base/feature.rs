@@ -5,22 +5,17 @@
 //! `meridian cluster upgrade` raises it to the highest level that all nodes know. It never goes down, so older releases
 //! are refused from then on.
 //!
-//! | level | what it allows, in addition to the levels below |
-//! |---|---|
-//! | 1 | the formats of the first release |
-//! | 2 | format 4 of the placement driver, and commands that only this format has, such as the one of `meridian cluster encrypt`; kinds of frames that the first release does not know; new operations on rows, among them those for watching keys; rows that end by themselves, in commands and snapshots; format 3 of the snapshots of partitions |
-//! | 3 | format 4 of the snapshots of partitions, which has the changes for watchers; parts of a deletion with one number in their session; the operation `Close`, for reads at a time; the history of keyspaces in the map |
-//! | 4 | the items of a batch with one number in their session; format 6 of the snapshots of partitions, which has their answers; changing the number of replicas of a keyspace; frames with many leadership checks or many requests of clients; later news of commits while many groups are busy; pings only between partners, placement among partners, and maps that are saved late; named stores of etcd's API, its roles, the order of its events, and watches at nodes without a replica; more keyspaces, users and quotas |
-//! | 5 | a third connection between two nodes, for urgent frames; append requests that ask for no lease, and hints in their answers; a follower's vote in its request for a read index; backups, incomplete keyspaces and the last recovery in the map; a node may take the address of another; an increment with a TTL; the zones of leaders; for etcd's API: imports, tickets of locks, the revisions of dropped stores, roles of one store, common names and revoked names |
-//! | 6 | append requests that ask for the length of a lease (sent earlier to nodes that know this level); scans with an offset or a delimiter; frames with many scans, counts or steps of transactions |
-//! | 7 | a partition without a replica begins empty, and stays closed until its restore; small jumps of etcd's revisions; snapshots of etcd's API from another node |
-//! | 8 | a step that prepares and commits at the anchor of a transaction; waiting transactions go before new ones; entries that state their quota of upkeep; a recovery from an old copy |
+//! A node speaks [`Level::OLDEST`] at least, so code that sends or proposes needs no check for that level. Lower levels
+//! occur only in stored data. Their formats are still read, and the placement driver replays its log by their rules. A
+//! node whose map has such a level raises it before it serves (`old_level` in the crate of the node).
 //!
-//! How to add a format that older releases cannot read:
+//! How to add a format that the previous release cannot read:
 //!
-//! 1. It belongs to level 8, because level 7 is released.
+//! 1. It belongs to level 9, because level 8 is released. Raise [`Level::LATEST`], and add a constant that names the feature.
 //! 2. Where it would be proposed or sent, call [`ClusterLevel::require`]. The user then reads what to do.
-//! 3. Reading needs no check: a release reads all formats of the levels that it knows.
+//! 3. Reading needs no check: a release reads the formats of all levels up to its own.
+//!
+//! A release runs only beside the one before it. It deletes the branches for older ones, and raises [`Level::OLDEST`].
 
 use crate::error::{Error, ErrorKind, Outcome};
 use std::{
@@ -56,7 +51,9 @@ impl Level {
     pub const UPKEEP_QUOTAS: Self = Self::EIGHTH;
     /// From this level on, a partition can be recovered from the old copy on a node that has no replica of it.
     pub const OLD_COPIES: Self = Self::EIGHTH;
-    /// The highest level that this release knows. It knows all levels below, too.
+    /// The lowest level at which a node of this release serves.
+    pub const OLDEST: Self = Self::EIGHTH;
+    /// The highest level that this release knows.
     pub const LATEST: Self = Self::EIGHTH;
 
     /// The level with this number, as messages have it. 0 stands for a field that was left out, which means the first
@@ -102,14 +99,22 @@ impl fmt::Display for Level {
 }
 
 /// The feature level of the cluster, as a node knows it. Clones share it, and reading it takes no lock.
-#[derive(Clone, Debug, Default)]
+///
+/// It is never below [`Level::OLDEST`], whatever the map says.
+#[derive(Clone, Debug)]
 pub struct ClusterLevel(Arc<AtomicU32>);
+
+impl Default for ClusterLevel {
+    fn default() -> Self {
+        Self(Arc::new(AtomicU32::new(Level::OLDEST.0)))
+    }
+}
 
 impl ClusterLevel {
     /// The level.
     #[must_use]
     pub fn get(&self) -> Level {
-        Level::from_number(self.0.load(Ordering::Acquire))
+        Level(self.0.load(Ordering::Acquire))
     }
 
     /// Whether the cluster has this level or a higher one.
@@ -160,31 +165,43 @@ impl ClusterLevel {
 mod tests {
     use super::*;
 
+    const NEXT: Level = Level(Level::LATEST.0 + 1);
+
+    #[test]
+    fn the_level_of_a_cluster_is_never_below_the_oldest() {
+        let level = ClusterLevel::default();
+        level.raise(Level(Level::OLDEST.0 - 1));
+        assert_eq!(level.get(), Level::OLDEST);
+    }
+
     #[test]
     fn a_feature_is_refused_until_the_level_allows_it() {
         let level = ClusterLevel::default();
-        assert_eq!(level.get(), Level::FIRST);
-        assert!(level.is_at_least(Level::FIRST) && !level.is_at_least(Level::SECOND));
-        let refused = level.require(Level::SECOND, "an expiry time").unwrap_err();
+        assert!(level.is_at_least(Level::OLDEST) && !level.is_at_least(NEXT));
+        let refused = level.require(NEXT, "an index").unwrap_err();
         assert_eq!((refused.kind(), refused.outcome), (ErrorKind::VersionMismatch, Some(Outcome::NotApplied)));
-        assert!(refused.message.starts_with("an expiry time needs feature level 2"), "{refused}");
+        assert!(refused.message.starts_with(&format!("an index needs feature level {NEXT}")), "{refused}");
         assert!(refused.message.contains("`meridian cluster upgrade`"), "{refused}");
+
         let shared = level.clone();
-        shared.raise(Level::SECOND);
-        shared.raise(Level::FIRST);
-        assert_eq!((level.get(), level.require(Level::SECOND, "it")), (Level::SECOND, Ok(())));
+        shared.raise(NEXT);
+        shared.raise(Level::OLDEST);
+        assert_eq!((level.get(), level.require(NEXT, "it")), (NEXT, Ok(())));
     }
 
     #[test]
     fn a_node_is_refused_if_it_does_not_know_the_level() {
         let level = ClusterLevel::default();
-        assert_eq!(level.admit("n3", Level::FIRST), Ok(()));
-        level.raise(Level::SECOND);
-        assert_eq!(level.admit("n3", Level::SECOND), Ok(()));
-        let refused = level.admit("n3", Level::from_number(0)).unwrap_err();
-        assert_eq!(refused.kind(), ErrorKind::VersionMismatch);
-        assert!(refused.message.starts_with("n3 runs an older release"), "{refused}");
+        assert_eq!(level.admit("n3", Level::OLDEST), Ok(()));
+        for number in 0..Level::OLDEST.0 {
+            let refused = level.admit("n3", Level::from_number(number)).unwrap_err();
+            assert_eq!(refused.kind(), ErrorKind::VersionMismatch);
+            assert!(refused.message.starts_with("n3 runs an older release"), "{refused}");
+        }
+
+        level.raise(NEXT);
+        assert!(level.admit("n3", Level::OLDEST).is_err());
         assert_eq!(Level::LATEST.ensure_known(), Ok(()));
-        assert!(Level(Level::LATEST.0 + 1).ensure_known().is_err());
+        assert!(NEXT.ensure_known().is_err());
     }
 }

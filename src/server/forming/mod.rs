@@ -64,6 +64,14 @@ impl Process {
             let message = format!("this release knows only the feature levels up to {}", Level::LATEST);
             return Err(Error::field("feature_level", message));
         }
+        if (1..Level::OLDEST.number()).contains(&request.feature_level) {
+            let message = format!(
+                "this release cannot form a cluster below feature level {}; leave the level out to get the latest one",
+                Level::OLDEST
+            );
+            return Err(Error::field("feature_level", message));
+        }
+
         let began = Instant::now();
         loop {
             if let Some(reply) = self.existing_cluster(request).await? {
