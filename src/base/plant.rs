@@ -306,8 +306,6 @@ bugs! {
     RepeatedLockReleases = "repeated-lock-releases", "no other system", "the locks of etcd's API";
     /// A store that is made again does not begin above the revisions of the one before.
     RevisionBeginsAgain = "revision-begins-again", "no other system", "the revisions of a store that is made again";
-    /// A `Lock` that began before `cluster upgrade` removes the key with which a later call has won.
-    LockIgnoresUpgrade = "lock-ignores-upgrade", "release 0.5", "the locks of etcd's API";
 
     // Locks of the client library.
 

@@ -83,9 +83,6 @@ pub(crate) enum Sim {
     Large {
         #[arg(long, default_value_t = 1_000, value_parser = clap::value_parser!(u64).range(400..=5_000))]
         nodes: u64,
-        /// Raise the feature level when there are this many nodes; until then all ping all
-        #[arg(long, default_value_t = 200, value_parser = clap::value_parser!(u64).range(20..))]
-        old_nodes: u64,
     },
     /// Print the plan of a seed
     Plan {
@@ -159,7 +156,7 @@ impl Sim {
                 print!("{}", Plan::of(seed).to_json());
                 ExitCode::SUCCESS
             }
-            Self::Large { nodes, old_nodes } => run_large(nodes, old_nodes.min(nodes)),
+            Self::Large { nodes } => run_large(nodes),
             Self::Stores { seed } => ExitCode::from(u8::from(!run_stores(seed))),
             Self::Repeat(which) => {
                 let repeated = repeat(&which.plan().1).inspect_err(|difference| println!("{difference}"));
@@ -330,10 +327,10 @@ fn soak_seeds(generator: Generator, seeds: &Seeds, all: &Mutex<Coverage>, shrink
     }
 }
 
-fn run_large(nodes: u64, old_nodes: u64) -> ExitCode {
+fn run_large(nodes: u64) -> ExitCode {
     let few = large::idle_traffic(nodes / 10);
     println!("an idle node among {}, each second: {few:?}", nodes / 10);
-    let many = large::outlast(nodes, old_nodes, |step| println!("{step}"));
+    let many = large::outlast(nodes, |step| println!("{step}"));
     println!("an idle node among {nodes}, each second: {many:?}");
     if many.is_within(large::GROWTH_MAX, few) { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }

@@ -98,7 +98,6 @@ impl Coverage {
             "lost-and-rebuilt",
             "lost-and-removed",
             "returned-late",
-            "upgraded",
             "transfers/refused",
             "transfers/log-kept",
             "memory/judged",

@@ -32,7 +32,6 @@ crate::scenarios! {
     without_a_sound_majority_nothing_is_deleted_and_the_operator_chooses,
     with_repairs_off_a_wrong_replica_stops_and_waits_for_an_order,
     a_replica_with_sound_files_is_never_given_up_for_an_empty_one,
-    the_repair_of_an_older_node_counts_as_damage,
     checks_wake_no_sleeping_group,
     repeated_damage_names_the_machine_also_after_a_restart,
 }
@@ -357,27 +356,6 @@ fn a_replica_with_sound_files_is_never_given_up_for_an_empty_one() {
         assert!(action.ends_with("`meridian cluster verify --repair`"), "{action}");
         verify(&world, 1, true).await;
         assert_whole(&world).await;
-    });
-}
-
-fn the_repair_of_an_older_node_counts_as_damage() {
-    let older = meridian_base::feature::Level::FIFTH;
-    simulate(1, Settings { feature_level: older, ..Settings::default() }, async |world| {
-        let id = filled(&world, 3).await;
-        let before = members(&world, id);
-        world.network().set_highest_level(NodeId(3), older);
-        let applied = world.node(3).partition(id).unwrap().group().applied().index;
-        for n in [1, 2] {
-            world.node(n).ask_older_nodes_by(Box::new(move |_| Box::pin(async move { [(id, (applied, 7))].into() })));
-        }
-
-        for _ in 0..30 {
-            verify(&world, 1, true).await;
-            sleep(Duration::from_secs(1)).await;
-        }
-        assert_eq!(replaced(&world, id, &before), [3]);
-        let found = verify(&world, 1, true).await;
-        assert!(found.iter().flat_map(|node| &node.incidents).any(|one| one.is_repaired), "{found:?}");
     });
 }
 

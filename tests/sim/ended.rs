@@ -5,7 +5,7 @@ use crate::{
     verdict::{Failure, Failures},
     world::{PATIENCE, Settings, World, simulate},
 };
-use meridian_base::{error::ErrorKind, feature::Level, key::NodeId};
+use meridian_base::{error::ErrorKind, key::NodeId};
 use meridian_node::{Measured, limit_disk};
 use meridian_placement::{Command, ended::Sweep};
 use meridian_proto::{
@@ -23,7 +23,7 @@ const PAUSE: Duration = Duration::from_millis(100);
 
 /// Sweeps the ended nodes without waiting for their hour, and checks that they leave the map of every node.
 pub(crate) async fn forget_nodes(world: &World, failures: &Failures) {
-    let Some(map) = world.map().filter(|map| map.feature_level() >= Level::SIXTH) else { return };
+    let Some(map) = world.map() else { return };
     let is_present = |id: NodeId| map.node(id).is_some_and(|node| node.standing.is_present());
     let mut ended: Vec<NodeId> = map.nodes().keys().copied().collect();
     ended.retain(|id| !is_present(*id) && map.partitions_on(*id).next().is_none());

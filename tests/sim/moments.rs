@@ -9,7 +9,6 @@ use crate::{
 use bytes::Bytes;
 use meridian_base::{
     error::{Error, ErrorKind},
-    feature::Level,
     key::{Layout, NodeId},
 };
 use meridian_log::memory::Lose;
@@ -33,7 +32,6 @@ crate::scenarios! {
     a_read_needs_no_quorum_outside_its_range,
     rows_that_are_deleted_on_full_nodes_are_one_moment,
     rows_that_outrun_their_history_are_read_and_reported,
-    an_old_cluster_answers_and_says_that_it_is_not_one_moment,
 }
 
 const KEYSPACE: &str = "board";
@@ -319,7 +317,7 @@ async fn read_until_torn(world: &World) {
 
     let [_, _, get] = all_reads(&v1::ReadOptions::default());
     for _ in 0..50 {
-        let found = read(world, 2, get.clone()).await.expect("what 0.7 has answered is answered");
+        let found = read(world, 2, get.clone()).await.expect("a read is answered, also if it is not one moment");
         assert_eq!(found.values.len(), KEYS.len());
         if !found.is_one_moment() {
             return;
@@ -347,18 +345,5 @@ fn rows_that_outrun_their_history_are_read_and_reported() {
 
         sleep(Duration::from_secs(62)).await;
         assert!(finding().await.is_none());
-    });
-}
-
-fn an_old_cluster_answers_and_says_that_it_is_not_one_moment() {
-    simulate(5, Settings { feature_level: Level::SECOND, ..Settings::default() }, async |world| {
-        form(&world, 3, Layout::Ordered).await;
-        for op in all_reads(&v1::ReadOptions::default()) {
-            let found = read(&world, 2, op).await.expect("read");
-            assert!(!found.is_one_moment() && found.values.len() == KEYS.len(), "{found:?}");
-        }
-        for op in all_reads(&snapshot()) {
-            assert_eq!(read(&world, 2, op).await.expect_err("refused").kind(), ErrorKind::VersionMismatch);
-        }
     });
 }

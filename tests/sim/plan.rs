@@ -69,9 +69,6 @@ pub(crate) struct Plan {
     /// When the cluster splits and merges partitions by itself, if it does.
     #[serde(default)]
     pub(crate) sizing: Option<Sizing>,
-    /// The cluster begins at the first feature level, and is upgraded from this time on. `None`: it begins at the latest.
-    #[serde(default)]
-    pub(crate) upgrade_at_ms: Option<u64>,
     /// Small disks and histories.
     #[serde(default)]
     pub(crate) room: Room,
@@ -249,8 +246,7 @@ impl Plan {
         let nodes = if counts_as_large && large.random_bool(0.4) { 8 } else { nodes };
         let replicas = if nodes >= five && chance(&mut shape, 0.3) { 5 } else { 3 };
         let chaos_ms = shape.random_range(8_000..18_000);
-        let upgrade_at_ms = upgrade_at_ms(&mut stream(seed, "upgrade"), chaos_ms);
-        let workloads = workloads(seed, upgrade_at_ms.is_none());
+        let workloads = workloads(seed);
         let mut faults = timeline(seed, nodes, &workloads, chaos_ms, down_after_ms);
         faults.extend(replica_changes(&mut stream(seed, "replicas"), nodes, &workloads, chaos_ms));
         faults.extend(slow::faults(seed, chaos_ms));
@@ -292,12 +288,11 @@ impl Plan {
             down_after_ms,
             sizing: sizing(&mut stream(seed, "sizing"), &workloads).or_else(|| room.past.then_some(ONLY_MERGES)),
             room,
-            upgrade_at_ms,
             backups: BackupPlan::of(seed),
             faults,
             workloads,
             chaos_ms,
-            features: Features::of(seed, upgrade_at_ms.is_none()),
+            features: Features::of(seed),
             lasting: None,
             spell: None,
             first_node: None,
@@ -402,15 +397,9 @@ fn down_after_ms(rng: &mut StdRng) -> u64 {
     if chance(rng, 0.5) { rng.random_range(1_500..5_000) } else { usual_down_after_ms() }
 }
 
-/// In half of the plans, the cluster is upgraded during the faults.
-fn upgrade_at_ms(rng: &mut StdRng, chaos_ms: u64) -> Option<u64> {
-    let drawn = rng.random_range(0..chaos_ms);
-    chance(rng, 0.5).then_some(drawn)
-}
-
 /// One to three of the first workloads, and in some plans each of the newer ones. These have streams of their own, so
 /// that the plan of a seed otherwise stays the same when a workload is added.
-fn workloads(seed: u64, has_latest_level: bool) -> Vec<Work> {
+fn workloads(seed: u64) -> Vec<Work> {
     let rng = &mut stream(seed, "workloads");
     let mut first = vec![Workload::Register, Workload::Levels, Workload::Counter, Workload::Rows, Workload::Bank];
     let count = rng.random_range(1..=3);
@@ -433,7 +422,7 @@ fn workloads(seed: u64, has_latest_level: bool) -> Vec<Work> {
     let across = &mut stream(seed, "across");
     chosen.iter_mut().for_each(|work| work.across = [0.0, 0.0, 0.2, 0.7][across.random_range(0..4)]);
     let separate = &mut stream(seed, "separate");
-    for work in chosen.iter_mut().filter(|_| has_latest_level) {
+    for work in &mut chosen {
         work.separate = [0.0, 0.5][separate.random_range(0..2)];
     }
     chosen

@@ -237,7 +237,6 @@ fn provocation(bug: Bug) -> Provocation {
         | Bug::AbortedWithoutRefusal) => {
             unreachable!("{bug:?} is in the list of the model")
         }
-        Bug::LockIgnoresUpgrade => new(2, &[Register], &[], upgraded_while_calls_wait, &["etcd-lock-lost"]),
         Bug::MissingPartIgnored => new(
             5,
             &[Register, Counter],
@@ -330,11 +329,6 @@ fn simulated() -> impl Iterator<Item = (usize, &'static Bug)> {
         .enumerate()
         .filter(|(_, bug)| **bug != IN_DRILL)
         .filter(|(_, bug)| !IN_MODEL.contains(bug) && OF_ETCD.iter().all(|(other, _)| other != *bug))
-}
-
-fn upgraded_while_calls_wait(plan: &mut Plan) {
-    plan.features.waiting_calls = true;
-    plan.upgrade_at_ms = Some(CHAOS_MS / 2);
 }
 
 fn bad_endings(plan: &mut Plan) {
@@ -652,7 +646,6 @@ pub(crate) fn plan(bug: Bug, seed: u64) -> Plan {
         chaos_ms: CHAOS_MS,
         clocks,
         sizing: None,
-        upgrade_at_ms: None,
         room: Room::default(),
         backups: None,
         workloads,

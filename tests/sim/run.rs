@@ -28,16 +28,12 @@ use crate::{
     invariants,
     plan::{Plan, Raft, Work},
     room,
-    scenarios::upgrades,
     verdict::{Failure, Failures, judged},
     world::{Settings, World, simulate_noting_panics},
 };
 use bytes::Bytes;
 use futures_util::future::{OptionFuture, join_all};
-use meridian_base::{
-    feature::Level,
-    key::{Layout, NodeId, PartitionId, position},
-};
+use meridian_base::key::{Layout, NodeId, PartitionId, position};
 use meridian_env::spawn;
 use meridian_log::memory::{Lose, SyncTime};
 use meridian_node::{Scale, config::VerifySettings};
@@ -133,11 +129,6 @@ fn settings(plan: &Plan, keep_trace: bool) -> Settings {
         },
         timings: plan.timings.clone(),
         replicas: plan.replicas,
-        feature_level: match plan.upgrade_at_ms {
-            None => Level::LATEST,
-            Some(_) if plan.features.waiting_calls => features::waiting_calls::LEVEL_BEFORE,
-            Some(_) => Level::FIRST,
-        },
         links: plan.links.shape(),
         disks: SyncTime {
             min: us(plan.disks.min_us),
@@ -198,8 +189,6 @@ impl Course {
             }
             running.push(workload::start(work.settings(), gateways, Arc::clone(recorder)));
         }
-        let upgrade = |ms| spawn(upgrades::raise_after(world.clone(), Duration::from_millis(ms)));
-        let upgrading = plan.upgrade_at_ms.map(upgrade);
         let room = room::start(world, plan);
         let backups = OptionFuture::from(plan.backups.map(|asked| backups::start(world, asked, &self.failures))).await;
         let copies = plan.dense.map(|_| Copies::watch(world, &self.failures));
@@ -210,9 +199,6 @@ impl Course {
         nemesis.heal().await;
         let tidying = spawn(nemesis.operator().clone().tidy_up());
         let healed = self.demand_soundness(&nemesis).await;
-        if let Some(upgrading) = upgrading {
-            upgrading.abort();
-        }
         tidying.abort();
         for running in running {
             running.stop().await;
@@ -266,11 +252,9 @@ impl Course {
         if done {
             operator.retire().await;
         }
-        let level = || self.world.check_level();
         let counts = replica_counts::settled(&self.world, &self.plan);
         done && self.demand("the cluster is whole", RESTS_WITHIN, shape).await
             && self.demand("no node that runs counts as dead", RESTS_WITHIN, || self.check_contacts()).await
-            && self.demand("the feature level is raised", RESTS_WITHIN, level).await
             && self
                 .demand("the map has the new addresses", RESTS_WITHIN, || crate::faults::addresses::check(&self.world))
                 .await

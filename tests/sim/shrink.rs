@@ -143,7 +143,6 @@ impl Shrinker {
         self.attempt(|plan| plan.clocks.clear());
         self.attempt(|plan| plan.timings.clear());
         self.attempt(|plan| plan.down_after_ms = usual_down_after_ms());
-        self.attempt(|plan| plan.upgrade_at_ms = None);
         self.attempt(|plan| plan.room.histories = false);
         self.attempt(|plan| plan.room.crowd = false);
         self.attempt(|plan| plan.room.past = false);

@@ -68,8 +68,6 @@ pub(crate) struct Settings {
     /// See [`timings::config`].
     pub(crate) timings: Vec<Timing>,
     pub(crate) replicas: u32,
-    /// The feature level with which the cluster begins.
-    pub(crate) feature_level: Level,
     pub(crate) links: Shape,
     pub(crate) disks: SyncTime,
     /// The clocks of node 1, 2, and so on.
@@ -96,7 +94,6 @@ impl Default for Settings {
             raft: RaftConfig::default(),
             timings: Vec::new(),
             replicas: 3,
-            feature_level: Level::LATEST,
             links,
             disks: SyncTime::default(),
             clocks: Vec::new(),
@@ -385,9 +382,10 @@ impl World {
         let node = self.live(1, Map::default()).unwrap().node;
         let process = self.process(1, Some(founder));
         let deadline = Instant::now() + PATIENCE;
-        let (replicas, level) = (self.0.settings.replicas, self.0.settings.feature_level);
-        let founded =
-            self.on(1, async move { node.found(CLUSTER.to_owned(), process, replicas, level, false, deadline).await });
+        let replicas = self.0.settings.replicas;
+        let founded = self.on(1, async move {
+            node.found(CLUSTER.to_owned(), process, replicas, Level::LATEST, false, deadline).await
+        });
         founded.await.unwrap();
     }
 

@@ -19,7 +19,7 @@ use futures_util::future::{join, join3};
 use meridian_backup::{
     self as backup, BackupError, CreateOptions, FollowOptions, Manifest, Moment, Progress, Report, Target, Timeline,
 };
-use meridian_base::{feature::Level, key::Version};
+use meridian_base::key::Version;
 use meridian_client::Time;
 use meridian_env::spawn;
 use rand::RngExt as _;
@@ -241,9 +241,7 @@ impl Backups {
                 }
                 Report::Backup(backup) => self.note_backup(&backup),
                 Report::Gap { why, .. } => {
-                    let map = self.source.map();
-                    let had_no_recovery =
-                        map.feature_level() >= Level::FIFTH && map.policies().last_recovery_version == 0;
+                    let had_no_recovery = self.source.map().policies().last_recovery_version == 0;
                     if had_no_recovery && why.contains("merged unseen") {
                         self.fail("backup-gap-at-merge", why.to_owned());
                     }

@@ -7,10 +7,7 @@ use crate::{
     verdict::Failure,
 };
 use meridian_backup::{Cluster as _, Manifest, Timeline};
-use meridian_base::{
-    feature::Level,
-    key::{DRIVER, KeyKind, Layout, NodeId},
-};
+use meridian_base::key::{DRIVER, KeyKind, Layout, NodeId};
 use meridian_etcd::{Method, pb};
 use meridian_log::memory::Lose;
 use meridian_node::{SplitAt, merge_partitions, split_partition};
@@ -80,8 +77,7 @@ impl Backups {
             self.drive(self.world.running()[0], Command::DropKeyspace { name: SINGLE.to_owned() }).await;
         }
         // The plans with the other trials take long enough.
-        if self.plan.recovery.is_none() && self.can_spare_a_node() && self.source.map().feature_level() >= Level::FIFTH
-        {
+        if self.plan.recovery.is_none() && self.can_spare_a_node() {
             self.leave_restore_unfinished().await;
         }
     }

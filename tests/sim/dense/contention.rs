@@ -5,7 +5,7 @@ use crate::{
     world::{Settings, World, simulate},
 };
 use futures_util::future::join_all;
-use meridian_base::{feature, key::Layout};
+use meridian_base::key::Layout;
 use meridian_log::memory::Lose;
 use meridian_node::{SplitAt, split_partition};
 use meridian_placement::SplitPoints;
@@ -82,17 +82,15 @@ fn orders_that_write_their_total_first_share_log_entries() {
 }
 
 fn orders_that_wait_for_their_total_log_nothing_meanwhile() {
-    for feature_level in [feature::Level::SEVENTH, feature::Level::LATEST] {
-        simulate(2, Settings { feature_level, ..Settings::default() }, async |world| {
-            form(&world).await;
-            order(&world, 30, 4, |worker| vec![format!("order/{worker}"), "total".into()]).await;
-            assert_eq!(number(&world, "total").await, 120);
+    simulate(2, Settings::default(), async |world| {
+        form(&world).await;
+        order(&world, 30, 4, |worker| vec![format!("order/{worker}"), "total".into()]).await;
+        assert_eq!(number(&world, "total").await, 120);
 
-            // Each order needs a `Prepare` and a `Finish`.
-            let entries = entries_of_total(&world);
-            assert!(entries < 120 * 2 + 20, "{entries}");
-        });
-    }
+        // Each order needs a `Prepare` and a `Finish`.
+        let entries = entries_of_total(&world);
+        assert!(entries < 120 * 2 + 20, "{entries}");
+    });
 }
 
 fn transactions_that_want_busy_rows_in_any_order_all_commit() {

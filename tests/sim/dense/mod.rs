@@ -126,7 +126,6 @@ pub(crate) fn plan_about(seed: u64, subject: Subject) -> Plan {
         clocks: Vec::new(),
         down_after_ms: usual_down_after_ms(),
         sizing: None,
-        upgrade_at_ms: None,
         room: Room::default(),
         backups: None,
         workloads: vec![work(rng, subject)],

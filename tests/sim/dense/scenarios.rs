@@ -25,8 +25,8 @@ use tokio::{
 
 crate::scenarios! {
     one_lost_disk_in_the_middle_of_a_split_loses_no_row,
-    a_split_ends_although_one_node_fails_and_an_older_one_sends_a_snapshot_from_after_it,
-    the_doctor_leads_out_of_a_split_whose_rows_older_nodes_have_lost,
+    a_split_ends_although_one_node_fails_and_another_sends_a_snapshot_from_after_it,
+    the_doctor_leads_out_of_a_split_whose_rows_were_purged_too_early,
     a_split_without_a_quorum_bounds_its_log_and_is_named_to_clients_and_by_the_doctor,
     no_split_or_merge_begins_without_a_quorum,
     a_slow_move_of_a_new_child_is_no_outage,
@@ -47,8 +47,8 @@ fn small_logs() -> Settings {
     Settings { raft, ..Settings::default() }
 }
 
-/// Runs a scenario with nodes that purge the log of a parent as releases up to 0.7 do.
-fn with_older_nodes(scenario: fn()) {
+/// Runs a scenario with nodes that purge the log of a parent too early. Stored data of older releases can be in that state.
+fn with_early_purges(scenario: fn()) {
     let planted = std::thread::spawn(move || {
         #[cfg(debug_assertions)]
         meridian_base::plant::set(Some(meridian_base::plant::Bug::ParentLogPurgedEarly));
@@ -141,8 +141,8 @@ fn one_lost_disk_in_the_middle_of_a_split_loses_no_row() {
     });
 }
 
-fn a_split_ends_although_one_node_fails_and_an_older_one_sends_a_snapshot_from_after_it() {
-    with_older_nodes(|| {
+fn a_split_ends_although_one_node_fails_and_another_sends_a_snapshot_from_after_it() {
+    with_early_purges(|| {
         simulate(1, small_logs(), async |world| {
             let _hooked = Hooked::new(&world);
             let HalfSplit { parent, leader, absent, .. } = half_split(&world).await;
@@ -158,8 +158,8 @@ fn a_split_ends_although_one_node_fails_and_an_older_one_sends_a_snapshot_from_a
     });
 }
 
-fn the_doctor_leads_out_of_a_split_whose_rows_older_nodes_have_lost() {
-    with_older_nodes(|| {
+fn the_doctor_leads_out_of_a_split_whose_rows_were_purged_too_early() {
+    with_early_purges(|| {
         simulate(1, small_logs(), async |world| {
             let _hooked = Hooked::new(&world);
             let via = lose_the_leader(&world).await;

@@ -11,10 +11,7 @@ use crate::{
     world::World,
 };
 use futures_util::future::join_all;
-use meridian_base::{
-    error::{Error, ErrorKind},
-    feature::Level,
-};
+use meridian_base::error::{Error, ErrorKind};
 use meridian_client::Client;
 use meridian_proto::{
     op::{Answer, Op},
@@ -163,8 +160,6 @@ impl Probe {
             }
             Self::Put => Op::Put(v1::PutRequest { keyspace, key: KEY.into(), ..Default::default() }),
             Self::Count => Op::Count(v1::CountRequest { keyspace, ..Default::default() }),
-            // A cluster with a lost node may never be upgraded.
-            Self::Lease if client.admin().map().feature_level() < Level::LATEST => return Ok(()),
             Self::Lease => {
                 let grant = v1::LeaseRequest { id: 0, ttl_ms: 60_000, revoke: false };
                 return Ok(client.lease_call(grant, deadline).await.map(drop)?);

@@ -14,17 +14,14 @@ use crate::{
     scenarios::clocks,
     world::World,
 };
-use meridian_base::{
-    feature::Level,
-    key::{DRIVER, NodeId, PartitionId, ReplicaId},
-};
+use meridian_base::key::{DRIVER, NodeId, PartitionId, ReplicaId};
 use meridian_env::{Scope, spawn};
 use meridian_log::{
     NodeMeta as _,
     memory::{FailedSync, Lose, SyncTime},
     snapshots::MemorySnapshots,
 };
-use meridian_placement::{Command, Map, SplitPoints};
+use meridian_placement::{Command, SplitPoints};
 use meridian_proof::recorder::Recorder;
 use meridian_transport::memory::Shape;
 use serde_json::json;
@@ -324,21 +321,14 @@ impl Nemesis {
     }
 
     /// Restarts a node with a wrong wall clock, and asks it at once. Nothing is promised if several clocks are that wrong,
-    /// or at the first feature level, at which nodes do not tell their clocks.
+    /// or if a node has no map yet, because that node tells nobody its clock.
     async fn start_wrongly(&self, target: &Target, off_ms: i64, alone_ms: u64) -> Option<Active> {
         let world = &self.0.world;
         let n = self.awake(target)?;
         let is_other_wrong = self.0.active.lock().unwrap().values().any(|active| active.wrong_clock.is_some());
-        let tell_clocks = |n: &u64| {
-            world
-                .disk(*n)
-                .get_meta("map")
-                .ok()
-                .flatten()
-                .is_some_and(|kept| Map::decode(&kept).is_ok_and(|map| map.feature_level() >= Level::SECOND))
-        };
+        let has_map = |n: &u64| world.disk(*n).get_meta("map").is_ok_and(|kept| kept.is_some());
         let is_other_told = self.0.wrong_clock_told_until.lock().unwrap().is_some_and(|until| Instant::now() < until);
-        if is_other_wrong || is_other_told || !world.all().iter().all(tell_clocks) {
+        if is_other_wrong || is_other_told || !world.all().iter().all(has_map) {
             return None;
         }
         world.crash(n, Lose::All).await;
@@ -570,9 +560,7 @@ impl Nemesis {
             }
             Fault::BitRot { target } => {
                 let n = self.find(target)?;
-                // A cluster is not upgraded while a node is lost.
-                let will_be_upgraded = world.check_level().is_err();
-                if will_be_upgraded || world.lost().len() >= DAMAGED_MAX || !self.0.operator.can_damage(n) {
+                if world.lost().len() >= DAMAGED_MAX || !self.0.operator.can_damage(n) {
                     return None;
                 }
                 world.set_lost(n);

@@ -8,10 +8,7 @@ use crate::{
     plan::Plan,
     world::{Settings, World, eventually, simulate},
 };
-use meridian_base::{
-    feature,
-    key::{DRIVER, Layout, NodeId, PartitionId},
-};
+use meridian_base::key::{DRIVER, Layout, NodeId, PartitionId};
 use meridian_env::spawn;
 use meridian_log::memory::Lose;
 use meridian_placement::{Command, Partition, Reply, SplitPoints, Step};
@@ -57,7 +54,6 @@ fn ask(world: &World, name: &str, replicas: u32) -> Option<u64> {
     let n = *world.awake().first()?;
     let (world, life) = (world.clone(), world.life(n)?);
     let (node, before) = (life.node.clone(), life.node.routing().map().keyspace_by_name(name)?.clone());
-    node.feature_level().is_at_least(feature::Level::FOURTH).then_some(())?;
     life.scope.enter(|| {
         spawn(async move {
             let command = Command::SetReplicas { keyspace: before.id, replicas };

@@ -9,7 +9,7 @@ use crate::{
     world::World,
 };
 use bytes::Bytes;
-use meridian_base::{error::Error, feature::Level, key::Layout};
+use meridian_base::{error::Error, key::Layout};
 use meridian_env::spawn;
 use meridian_node::{Node, SplitAt, merge_partitions, split_partition};
 use meridian_placement::{Partition, SplitBy};
@@ -96,13 +96,9 @@ impl Context {
         self.failures.add(Failure::new(kind, what));
     }
 
-    /// Whether the cluster allows all features. One with a lost node may never be upgraded.
-    pub(super) fn is_upgraded(&self) -> bool {
-        self.has_level(Level::LATEST)
-    }
-
-    pub(super) fn has_level(&self, level: Level) -> bool {
-        self.world.map().is_some_and(|map| map.feature_level() >= level)
+    /// False while all nodes are down. A new client gets no map then.
+    pub(super) fn has_running_node(&self) -> bool {
+        !self.world.running().is_empty()
     }
 
     /// Waits until the faults end, and for this time at most.

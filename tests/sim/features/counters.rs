@@ -1,6 +1,6 @@
 //! Counters with a TTL, as a rate limiter has them. A client adds 1 to two of them, alone or in one atomic batch.
 //!
-//! The first increment starts the time of a counter, and later ones keep it. Below feature level 5, all are refused.
+//! The first increment starts the time of a counter, and later ones keep it.
 
 use super::{
     context::{Context, key_of, pause},

@@ -14,7 +14,6 @@ use crate::{
 use bytes::Bytes;
 use meridian_base::{
     error::{Error, ErrorKind, Outcome},
-    feature::Level,
     key::NodeId,
 };
 use meridian_client::{
@@ -181,7 +180,7 @@ pub(super) async fn work(context: Arc<Context>, seen: Arc<Seen>, client: u64) {
 async fn grant(context: &Context, rng: &mut StdRng) -> Option<u64> {
     while context.goes_on() {
         pause(rng, 50..400).await;
-        let Some(n) = context.any_node(rng).filter(|_| context.has_level(Level::SECOND)) else { continue };
+        let Some(n) = context.any_node(rng) else { continue };
         let gateway = gateways::gateways(&context.world, &[n], 0).await.remove(0);
         let request = v1::LeaseRequest { ttl_ms: TTL.as_millis() as u64, ..Default::default() };
         if let Ok(granted) = gateway.lease(request, Instant::now() + DEADLINE)?.await {

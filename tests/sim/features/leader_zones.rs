@@ -60,7 +60,7 @@ fn next_command(context: &Context, map: &Map, rng: &mut StdRng) -> Option<Comman
 pub(super) async fn choose(context: Arc<Context>) {
     let rng = &mut context.stream("the zones of leaders");
     while context.has_faults() {
-        if let Some(n) = context.any_node(rng).filter(|_| context.is_upgraded())
+        if let Some(n) = context.any_node(rng)
             && let Some(command) = context.world.map().and_then(|map| next_command(&context, &map, rng))
         {
             let sent = context.on(n, |node, deadline| async move { node.driver().execute(&command, deadline).await });

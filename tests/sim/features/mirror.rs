@@ -71,7 +71,7 @@ pub(super) async fn follow(context: Arc<Context>, writes: Arc<Writes>, seen: Arc
     context.during_faults(rng.random_range(0..5_000)).await;
     let mut mirror = loop {
         pause(rng, 50..500).await;
-        if context.is_upgraded() {
+        if context.has_running_node() {
             let client = Client(gateways::router(&context.world).await, DEADLINE);
             match client.mirror(Watch::<keys::RawKeys>(KEYSPACE, PhantomData)).await {
                 Ok(mirror) => break mirror,
@@ -108,9 +108,6 @@ pub(super) async fn follow(context: Arc<Context>, writes: Arc<Writes>, seen: Arc
 
 /// Waits until the mirror has the last write. Checks that it always had the rows of its time.
 pub(super) async fn judge(context: &Context, writes: &Writes, seen: &Seen) {
-    if !context.is_upgraded() {
-        return;
-    }
     let last = writes.last_version();
     let has_last = || async {
         let version = seen.0.lock().last().map(|moment| moment.version);

@@ -16,7 +16,6 @@
 //! | `damage` | `damaged`, and the files of all | flipped bits and changed rows are found and repaired, and lose no write |
 //! | `etcd` | `_etcd`, `_etcd.a`, `_etcd.b` | replies and events agree with a model |
 //! | `etcd_locks` | `_etcd.locks` | a lock has one holder, and a cancelled call leaves no key |
-//! | `waiting_calls` | `_etcd.waits` | a lock has one holder, also if calls wait while the feature level rises |
 //! | `etcd_again` | `_etcd.again` | the revision of a store that is made again never falls |
 //! | `leader_zones` | `zoned`, and others | leaders come to the zones of their keyspace |
 //! | `slow_readers` | `unread` | a stream that is read slowly has the right rows, and one that is never read stops no other client |
@@ -43,7 +42,6 @@ mod quota;
 mod recovery;
 mod slow_readers;
 mod ttl;
-pub(crate) mod waiting_calls;
 mod writes;
 
 use crate::{
@@ -64,7 +62,7 @@ use tokio::task::JoinHandle;
 const SHARE: f64 = 0.25;
 
 /// Each of these must have happened in many runs together.
-pub(crate) const COUNTED: [&str; 45] = [
+pub(crate) const COUNTED: [&str; 44] = [
     "ttl/expired",
     "ttl/not-expired",
     "quota/refused",
@@ -101,7 +99,6 @@ pub(crate) const COUNTED: [&str; 45] = [
     "etcd-locks/cancelled",
     "etcd/snapshots",
     "etcd-again/remade",
-    "waiting-calls/won",
     "leader-zones/chosen",
     "leader-zones/judged",
     "pressure/split",
@@ -139,9 +136,6 @@ pub(crate) struct Features {
     pub(crate) etcd_locks: bool,
     /// A store that is dropped and made again.
     pub(crate) etcd_again: bool,
-    /// A cluster that is upgraded begins at a level that has etcd's locks, watches and transactions. Calls of those locks wait
-    /// through the upgrade.
-    pub(crate) waiting_calls: bool,
     /// Whether nodes have zones, and keyspaces name some for their leaders.
     pub(crate) leader_zones: bool,
     /// Whether nodes are short of a resource at times.
@@ -154,7 +148,7 @@ pub(crate) struct Features {
 
 impl Features {
     /// The ways to make a plan smaller.
-    pub(crate) const REMOVALS: [fn(&mut Self); 19] = [
+    pub(crate) const REMOVALS: [fn(&mut Self); 18] = [
         |features| features.ttl = false,
         |features| features.quota = false,
         |features| features.ordered_watch = false,
@@ -169,35 +163,30 @@ impl Features {
         |features| features.named_stores = false,
         |features| features.etcd_locks = false,
         |features| features.etcd_again = false,
-        |features| features.waiting_calls = false,
         |features| features.leader_zones = false,
         |features| features.pressure = false,
         |features| features.slow_readers = false,
         |features| features.reshape = false,
     ];
 
-    /// The features of a seed. The store of etcd is created before the faults, so it needs the latest feature level from the
-    /// start, which half of the plans have.
-    pub(crate) fn of(seed: u64, has_latest_level: bool) -> Self {
+    /// The features of a seed.
+    pub(crate) fn of(seed: u64) -> Self {
         let has = |name: &str, share: f64| stream(seed, &format!("feature {name}")).random_bool(share);
-        // Watches, transactions and the waiters of Meridian's own lock run through the upgrade, too.
-        let waiting_calls = !has_latest_level && has("waiting calls", 0.4);
         Self {
             ttl: has("ttl", SHARE),
             quota: has("quota", SHARE),
-            ordered_watch: waiting_calls || has("ordered watch", SHARE),
+            ordered_watch: has("ordered watch", SHARE),
             mirror: has("mirror", SHARE),
             positions: has("positions", SHARE),
             ledger: has("ledger", SHARE),
-            coordination: waiting_calls || has("coordination", SHARE),
+            coordination: has("coordination", SHARE),
             endings: has("endings", SHARE),
             recovery: has("recovery", SHARE),
             damage: has("damage", 1.5 * SHARE),
-            etcd: has_latest_level && has("etcd", 2.0 * SHARE),
+            etcd: has("etcd", 2.0 * SHARE),
             named_stores: has("named stores", 0.6),
-            etcd_locks: has_latest_level && has("etcd locks", 2.0 * SHARE),
-            etcd_again: has_latest_level && has("etcd again", 2.0 * SHARE),
-            waiting_calls,
+            etcd_locks: has("etcd locks", 2.0 * SHARE),
+            etcd_again: has("etcd again", 2.0 * SHARE),
             leader_zones: has("leader zones", SHARE),
             pressure: has("pressure", SHARE),
             slow_readers: has("slow readers", 2.0 * SHARE),
@@ -327,11 +316,6 @@ impl Running {
         if self.features.endings {
             let work = |client| spawn(endings::work(context(), Arc::clone(&self.endings), client));
             self.working.extend((0..endings::CLIENTS).map(work));
-        }
-        if self.features.waiting_calls {
-            create(waiting_calls::STORE).await;
-            let stand_by = |number| spawn(waiting_calls::stand_by(context(), number));
-            self.working.extend((0..waiting_calls::CLIENTS).map(stand_by));
         }
         if self.features.etcd_again {
             self.disturbing.push(spawn(etcd_again::remake(context())));

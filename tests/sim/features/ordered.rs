@@ -6,10 +6,7 @@ use super::{
 };
 use crate::gateways::router;
 use bytes::Bytes;
-use meridian_base::{
-    error::{Error, ErrorKind},
-    feature::Level,
-};
+use meridian_base::error::{Error, ErrorKind};
 use meridian_proto::v1;
 use parking_lot::Mutex;
 use rand::{RngExt as _, rngs::StdRng};
@@ -32,7 +29,7 @@ pub(super) async fn watch(context: Arc<Context>, seen: Arc<Seen>) {
     let (rng, mut token) = (&mut context.stream("the ordered watch"), Bytes::new());
     loop {
         pause(rng, 50..500).await;
-        if !context.has_level(Level::THIRD) {
+        if !context.has_running_node() {
             continue;
         }
         if let Err(error) = watch_for_a_while(&context, &seen, rng, &mut token).await {
@@ -72,9 +69,6 @@ async fn watch_for_a_while(context: &Context, seen: &Seen, rng: &mut StdRng, tok
 
 /// Waits until the watch has the last write. Checks that it has returned all changes, and no others.
 pub(super) async fn judge(context: &Context, writes: &Writes, seen: &Seen) {
-    if !context.has_level(Level::THIRD) {
-        return;
-    }
     let last = writes.last_version();
     let has_last = || async {
         let resolved = seen.0.lock().last().map(|stretch| stretch.resolved);

@@ -35,12 +35,12 @@ pub(super) fn admits(context: &Context, n: u64) -> bool {
     !is_refused
 }
 
-/// Sets the quota as soon as the cluster allows it.
+/// Sets the quota, and tries again until that succeeds.
 pub(super) async fn set(context: Arc<Context>) {
     let rng = &mut context.stream("the quota");
     while context.goes_on() {
         pause(rng, 100..1_000).await;
-        let Some(n) = context.any_node(rng).filter(|_| context.is_upgraded()) else { continue };
+        let Some(n) = context.any_node(rng) else { continue };
         let quota = SetQuota { name: KEYSPACE.into(), rows_max: Some(ROWS_MAX), ..SetQuota::default() };
         let set = context
             .on(n, |node, deadline| async move { node.driver().execute(&Command::SetQuota(quota), deadline).await });

@@ -17,7 +17,7 @@ use meridian_node::{Node, RecoverySource, Survey, recover_partition};
 use meridian_placement::{
     Command, Partition,
     backups::MarkKeyspace,
-    recovery::{BeginEmpty, SurveyedReplica, Survivor, TERM_GAP},
+    recovery::{SurveyedReplica, Survivor, TERM_GAP},
 };
 use meridian_proto::{
     op::{Answer, Op},
@@ -136,10 +136,7 @@ async fn attempt(context: &Context, rows: &Rows, rng: &mut StdRng) -> bool {
         let mut had: BTreeMap<_, _> =
             rows.written.lock().iter().filter_map(|write| Some((write.key.clone(), version(&write.key)?))).collect();
         // The checks of backups expect whole ones.
-        if context.has_level(BeginEmpty::LEVEL)
-            && context.plan.backups.is_none()
-            && context.stream("no survivor").random_bool(0.4)
-        {
+        if context.plan.backups.is_none() && context.stream("no survivor").random_bool(0.4) {
             survey.choice = RecoverySource::Empty(survivor.node);
             had.clear();
         }

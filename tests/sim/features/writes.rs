@@ -7,7 +7,7 @@ use super::{
     quota,
 };
 use bytes::Bytes;
-use meridian_base::{error::Outcome, feature::Level};
+use meridian_base::error::Outcome;
 use meridian_proto::{
     op::{self, Answer, Op},
     v1::{self, batch_item},
@@ -106,7 +106,7 @@ pub(super) async fn transact(context: Arc<Context>, writes: Arc<Writes>) {
     let rng = &mut context.stream("transactions");
     while context.goes_on() {
         pause(rng, 100..600).await;
-        if !context.has_level(Level::THIRD) {
+        if !context.has_running_node() {
             continue;
         }
         let first = rng.random_range(0..KEYS);

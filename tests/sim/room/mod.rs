@@ -30,7 +30,6 @@ use crate::{
 use bytes::Bytes;
 use meridian_base::{
     error::{Error, ErrorKind},
-    feature::Level,
     key::{KeyKind, Layout},
 };
 use meridian_env::spawn;
@@ -213,12 +212,10 @@ async fn create_keyspace(world: &World, name: &str) {
     drive(world, Command::CreateKeyspace(create)).await;
 }
 
-/// Gives a keyspace a history, as soon as all nodes have the feature level for it.
+/// Gives a keyspace a history, as soon as a map has that keyspace.
 async fn set_history(world: &World, name: &str) {
     loop {
-        let has_level = |n: &u64| world.node(*n).feature_level().is_at_least(Level::THIRD);
-        let map = world.map().filter(|_| world.running().iter().all(has_level));
-        if let Some(keyspace) = map.and_then(|map| Some(map.keyspace_by_name(name)?.id)) {
+        if let Some(keyspace) = world.map().and_then(|map| Some(map.keyspace_by_name(name)?.id)) {
             return drive(world, Command::SetHistory { keyspace, history_ms: HISTORY_MS }).await;
         }
         sleep(PAUSE).await;

@@ -4,10 +4,7 @@ use crate::{
     client::ask,
     world::{PATIENCE, Settings, World, eventually, simulate},
 };
-use meridian_base::{
-    effort::{self, QUOTA_BYTES},
-    feature::Level,
-};
+use meridian_base::effort::{self, QUOTA_BYTES};
 use meridian_node::{Gauges, SplitAt, split_partition};
 use meridian_placement::Command;
 use meridian_proto::{op::Op, v1};
@@ -16,7 +13,6 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 crate::scenarios! {
     the_longest_step_is_the_same_with_eight_times_the_rows,
-    rows_expire_as_before_while_older_nodes_may_run,
 }
 
 const FEW: u64 = 12_000;
@@ -55,8 +51,8 @@ async fn until_none(world: &World, what: &str, figure: fn(&Gauges) -> u64) {
 }
 
 /// The longest steps of a split, of the expiry of all rows, and of the end of their history.
-fn longest_steps(rows: u64, feature_level: Level) -> [u64; 3] {
-    simulate(1, Settings { feature_level, ..Settings::default() }, async |world| {
+fn longest_steps(rows: u64) -> [u64; 3] {
+    simulate(1, Settings::default(), async |world| {
         world.form(3).await;
         let keyspace = world.map().unwrap().keyspace_by_name("default").unwrap().id;
         world.drive(1, Command::SetHistory { keyspace, history_ms: HISTORY.as_millis() as u64 }).await;
@@ -85,17 +81,11 @@ fn longest_steps(rows: u64, feature_level: Level) -> [u64; 3] {
 }
 
 fn the_longest_step_is_the_same_with_eight_times_the_rows() {
-    let few = longest_steps(FEW, Level::LATEST);
-    let many = longest_steps(8 * FEW, Level::LATEST);
+    let few = longest_steps(FEW);
+    let many = longest_steps(8 * FEW);
 
     // The larger partition has larger blocks, and a replica can apply a few entries under one lock.
     let is_bounded = |(few, many): (u64, u64)| many <= few + 4 * QUOTA_BYTES && many <= 8 * QUOTA_BYTES;
     assert!(few.into_iter().zip(many).all(is_bounded), "{few:?} and {many:?}");
     assert!(!cfg!(debug_assertions) || many.iter().all(|bytes| *bytes >= QUOTA_BYTES), "{many:?}");
-}
-
-/// This also shows that the counts would notice a long step.
-fn rows_expire_as_before_while_older_nodes_may_run() {
-    let [_, of_expiry, of_history] = longest_steps(8 * FEW, Level::SEVENTH);
-    assert!(!cfg!(debug_assertions) || of_expiry.min(of_history) >= 8 * QUOTA_BYTES, "{of_expiry} {of_history}");
 }

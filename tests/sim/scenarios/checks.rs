@@ -6,7 +6,6 @@ use crate::{
     world::{Settings, World, simulate},
 };
 use futures_util::future::{join, join_all};
-use meridian_base::feature;
 use meridian_log::memory::SyncTime;
 use meridian_node::Partition;
 use meridian_proto::{
@@ -20,7 +19,7 @@ use tokio::time::{Instant, sleep};
 crate::scenarios! {
     a_transaction_without_writes_confirms_only_rows_that_exist_together,
     a_row_expires_although_transactions_keep_reading_it,
-    the_last_steps_share_the_entries_of_later_transactions_from_feature_level_6_on,
+    the_last_steps_share_the_entries_of_later_transactions,
     no_request_and_no_watcher_waits_for_a_deferred_step,
     bundled_steps_and_verifies_get_their_own_answers,
 }
@@ -130,19 +129,17 @@ fn puts(keys: &[&str]) -> Vec<v1::KeyedItem> {
     keys.iter().map(|key| write((*key).to_owned(), Some("x"))).collect()
 }
 
-fn the_last_steps_share_the_entries_of_later_transactions_from_feature_level_6_on() {
-    for (feature_level, expected) in [(feature::Level::FIFTH, 300..500), (feature::Level::SIXTH, 200..250)] {
-        simulate(1, Settings { feature_level, ..Settings::default() }, async |world| {
-            two_partitions(&world).await;
-            let entries = || ["a", "z"].iter().map(|key| leader(&world, key).group().applied().index).sum::<u64>();
-            let before = entries();
-            for n in 0..100 {
-                assert!(transact(&world, 1 + n % 3, Vec::new(), puts(&[&format!("a{n}"), &format!("z{n}")])).await);
-            }
-            let added = entries() - before;
-            assert!(expected.contains(&added), "{added} entries at level {feature_level}");
-        });
-    }
+fn the_last_steps_share_the_entries_of_later_transactions() {
+    simulate(1, Settings::default(), async |world| {
+        two_partitions(&world).await;
+        let entries = || ["a", "z"].iter().map(|key| leader(&world, key).group().applied().index).sum::<u64>();
+        let before = entries();
+        for n in 0..100 {
+            assert!(transact(&world, 1 + n % 3, Vec::new(), puts(&[&format!("a{n}"), &format!("z{n}")])).await);
+        }
+        let added = entries() - before;
+        assert!((200..250).contains(&added), "{added} entries");
+    });
 }
 
 /// Commits `a` and `z`, and runs `then` at once. Returns for how long the commit has kept `z` locked after its answer.

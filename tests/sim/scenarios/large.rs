@@ -1,6 +1,6 @@
 //! A large cluster of real nodes, with two partitions for each node and integer keys below 10^9.
 //!
-//! While clients work, the feature level rises, a node dies during a scan, a zone falls silent, the placement driver is
+//! While clients work, the cluster grows, a node dies during a scan, a zone falls silent, the placement driver is
 //! lost, a tenth more nodes join, and all nodes restart. The checkers of the workloads and the invariants judge the run.
 //! `cargo test --release --test sim -- large` runs it with 1,000 nodes.
 
@@ -14,13 +14,10 @@ use crate::{
     world::{PATIENCE, Settings, World, simulate},
 };
 use futures_util::{StreamExt as _, future::join_all};
-use meridian_base::{
-    feature::Level,
-    key::{DRIVER, KeyKind, Layout, NodeId, integer_key},
-};
+use meridian_base::key::{DRIVER, KeyKind, Layout, NodeId, integer_key};
 use meridian_env::spawn;
 use meridian_log::memory::Lose;
-use meridian_node::{diagnose, nodes_behind, raise_feature_level};
+use meridian_node::{diagnose, nodes_behind};
 use meridian_placement::{
     Command, CreateKeyspace, SplitPoints,
     limits::PARTITIONS_PER_CREATE_MAX,
@@ -48,7 +45,7 @@ const NEWS_WITHIN: Duration = Duration::from_secs(4);
 pub(crate) const GROWTH_MAX: f64 = 1.2;
 
 fn thirty_nodes_outlast_all_faults() {
-    outlast(30, 20, |_| ());
+    outlast(30, |_| ());
 }
 
 fn an_idle_node_pays_no_more_among_twice_as_many() {
@@ -73,13 +70,13 @@ fn a_frozen_node_delays_no_change_of_the_map() {
     });
 }
 
-fn settings(feature_level: Level) -> Settings {
-    Settings { zones: ZONES, feature_level, ..Settings::default() }
+fn settings() -> Settings {
+    Settings { zones: ZONES, ..Settings::default() }
 }
 
 /// What the median node outside of the driver sends and saves in a second, in an idle cluster of this size.
 pub(crate) fn idle_traffic(nodes: u64) -> Traffic {
-    simulate(1, settings(Level::LATEST), async |world| {
+    simulate(1, settings(), async |world| {
         world.form(ZONES).await;
         grow(&world, nodes).await;
         create_ids(&world).await;
@@ -185,21 +182,16 @@ async fn check_all_know(world: &World, silent: &[u64]) {
     }
 }
 
-/// Runs all faults in a cluster of `nodes`. It has the feature level of release 0.3 until it has `old_nodes`. Calls `report`
-/// after each step, and returns the traffic of an idle node.
-pub(crate) fn outlast(nodes: u64, old_nodes: u64, report: fn(&str)) -> Traffic {
-    simulate(1, settings(Level::THIRD), async |world| {
+/// Runs all faults in a cluster of `nodes`. Calls `report` after each step, and returns the traffic of an idle node.
+pub(crate) fn outlast(nodes: u64, report: fn(&str)) -> Traffic {
+    simulate(1, settings(), async |world| {
         let (world, failures) = (&world, Failures::new());
         let step = |what: &str| report(&format!("{:4} s: {what}", world.trace().now().as_secs()));
         world.form(ZONES).await;
         let watching = spawn(invariants::watch_every(2 * SECOND, world.clone(), Arc::clone(&failures)));
-        grow(world, old_nodes).await;
         let clients = BackgroundClients::start(world, Workload::Register, 4, SECOND / 20).await;
-        let node = world.node(old_nodes);
-        assert_eq!(world.on(old_nodes, raise_feature_level(&node, Instant::now() + PATIENCE)).await, Ok(true));
-        check_all_know(world, &[]).await;
-        step(&format!("the feature level has risen among {old_nodes} nodes"));
         grow(world, nodes).await;
+        check_all_know(world, &[]).await;
         clients.finish().await;
         let rows = create_ids(world).await * ROWS_PER_PARTITION;
         let idle = measure_idle(world).await;

@@ -14,10 +14,7 @@
 use super::caller::{Caller, Outage, deletion, first_by_creation, only_if};
 use crate::etcd::service::Etcd;
 use bytes::Bytes;
-use meridian_base::{
-    feature::Level,
-    plant::{Bug, planted},
-};
+use meridian_base::feature::Level;
 use meridian_env as env;
 use meridian_etcd::{
     Candidacy, Fault, Method,
@@ -123,12 +120,9 @@ impl Candidate {
     }
 
     /// To be called when a read with this header has found no older key. Keeps other calls from removing the key.
-    pub(super) async fn confirm(&mut self, header: Option<pb::ResponseHeader>) -> Result<Won, Fault> {
+    pub(super) async fn confirm(&mut self, _header: Option<pb::ResponseHeader>) -> Result<Won, Fault> {
         if self.has_ticket {
             return Ok(won_by(&self.claim().await?));
-        }
-        if planted(Bug::LockIgnoresUpgrade) {
-            return Ok(header);
         }
         // The level may have risen without this node's knowledge, and another call may have got the ticket since.
         self.put_again().await?.ok_or(EXPIRED).map(Some)
@@ -149,7 +143,7 @@ fn won_by(entered: &pb::RangeResponse) -> Won {
 /// Whether a call without a ticket may still remove the key in this reply to `Enter`.
 fn is_exposed(entered: &pb::RangeResponse) -> bool {
     let was_put_once = entered.kvs.first().is_some_and(|own| own.version == 1);
-    was_put_once && entered.count != Candidacy::COUNT_IF_GUARDED && !planted(Bug::LockIgnoresUpgrade)
+    was_put_once && entered.count != Candidacy::COUNT_IF_GUARDED
 }
 
 impl Drop for Candidate {

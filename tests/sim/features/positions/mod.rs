@@ -7,10 +7,7 @@
 mod queries;
 
 use super::context::{Context, pause};
-use meridian_base::{
-    error::{ErrorKind, Outcome},
-    feature::Level,
-};
+use meridian_base::error::{ErrorKind, Outcome};
 use meridian_env::spawn;
 use meridian_proof::query::{Keys, KnownKeys, Query, QueryAnswer, QueryKind};
 use meridian_proto::{
@@ -56,7 +53,7 @@ async fn write(context: Arc<Context>, puts: Arc<Puts>) {
             continue;
         }
         let key = format!("{}{number}", FOLDERS.choose(rng).unwrap());
-        let expires = rng.random_bool(0.3) && context.has_level(Level::SECOND);
+        let expires = rng.random_bool(0.3);
         let ttl_ms = if expires { rng.random_range(200..4_000) } else { 0 };
         let put = v1::PutRequest { keyspace: KEYSPACE.into(), key: key.clone().into(), ttl_ms, ..Default::default() };
         puts.lock().insert(key.clone(), false);
