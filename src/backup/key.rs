@@ -3,18 +3,18 @@
 //! An encrypted file is the ciphertext, its tag of 16 bytes, and the random nonce of 12 bytes.
 
 use super::BackupError;
-use meridian_base::key::hex;
-use ring::{
+use aws_lc_rs::{
     aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey},
     digest::{SHA256, digest},
     rand::{SystemRandom, generate},
 };
-use std::path::Path;
+use meridian_base::key::hex;
+use std::{path::Path, sync::Arc};
 
 /// The secret with which backups are encrypted.
 #[derive(Clone, Debug)]
 pub struct Key {
-    cipher: LessSafeKey,
+    cipher: Arc<LessSafeKey>,
     /// Tells a wrong key from a damaged file. It is no secret.
     pub(crate) id: String,
 }
@@ -35,7 +35,7 @@ impl Key {
         let digit = |byte: &u8| char::from(*byte).to_digit(16).map(|digit| digit as u8);
         let bytes = text.trim_ascii().chunks(2).map(|pair| Some(digit(&pair[0])? << 4 | digit(pair.get(1)?)?));
         let secret: Vec<u8> = bytes.collect::<Option<_>>()?;
-        let cipher = LessSafeKey::new(UnboundKey::new(&AES_256_GCM, &secret).ok()?);
+        let cipher = Arc::new(LessSafeKey::new(UnboundKey::new(&AES_256_GCM, &secret).ok()?));
         Some(Self { cipher, id: sha256(&[b"meridian backup key", &*secret].concat())[..16].to_owned() })
     }
 

@@ -3,11 +3,11 @@
 //!
 //! The constants here are part of the stored format. Other ones need another [`MARK`].
 
+use aws_lc_rs::pbkdf2;
 use meridian_client::user_token::hash_of;
 use meridian_env as env;
 use meridian_etcd::Fault;
 use meridian_placement::access::Token;
-use ring::pbkdf2;
 use std::{num::NonZeroU32, sync::Arc, time::Duration};
 use tokio::{sync::Semaphore, time::timeout};
 

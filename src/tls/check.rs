@@ -22,10 +22,8 @@ use tokio_rustls::rustls::{
     },
 };
 
-/// The kinds of keys that nodes can have.
-pub(super) const KEYS: &str = "ECDSA with P-256 or P-384, Ed25519, or RSA with 2048 to 4096 bits";
-/// The kinds of keys that their CA can have.
-const CA_KEYS: &str = "ECDSA with P-256 or P-384, Ed25519, or RSA with 2048 to 8192 bits";
+/// The kinds of keys that nodes and their CA can have.
+pub(super) const KEYS: &str = "ECDSA with P-256, P-384 or P-521, Ed25519, or RSA with 2048 to 8192 bits";
 
 /// Checks certificates of nodes.
 #[derive(Debug)]
@@ -197,7 +195,7 @@ pub(super) fn fault(error: &Error, name: &ServerName<'_>) -> String {
             "must allow both uses: server authentication and client authentication".to_owned()
         }
         E::UnsupportedSignatureAlgorithmContext { .. } | E::UnsupportedSignatureAlgorithmForPublicKeyContext { .. } => {
-            format!("was signed with a kind of key that cannot be checked: the key of the CA must be {CA_KEYS}")
+            format!("was signed with a kind of key that cannot be checked: the key of the CA must be {KEYS}")
         }
         E::Other(fault) => fault.0.downcast_ref().map_or_else(|| fault.0.to_string(), structural_fault),
         other => format!("cannot be used: {other}"),

@@ -14,7 +14,7 @@ use tokio_rustls::{
     rustls::{
         self, ClientConfig, ConfigBuilder, RootCertStore, ServerConfig,
         client::{Resumption, WantsClientCert, danger::ServerCertVerifier},
-        crypto::{CryptoProvider, ring},
+        crypto::{CryptoProvider, aws_lc_rs},
         pki_types::{
             CertificateDer, PrivateKeyDer, UnixTime,
             pem::{self, PemObject as _},
@@ -235,9 +235,8 @@ fn has_issued(
     roots.add(ca.clone()).is_ok() && check_node((first, others), &names.node, now, names, &roots, provider).is_ok()
 }
 
-#[expect(deprecated, reason = "it has no post-quantum key exchange; Cargo.toml says why we use it")]
 fn provider() -> CryptoProvider {
-    ring::default_provider()
+    aws_lc_rs::default_provider()
 }
 
 /// The configuration of the end that connects. It still lacks the certificate of this process.

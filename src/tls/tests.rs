@@ -129,10 +129,11 @@ fn wrong_files_are_refused_with_their_paths() {
 
 #[test]
 #[ignore = "needs openssl"]
-fn keys_on_a_curve_that_ring_lacks_are_refused() {
+fn keys_on_a_curve_that_rustls_lacks_are_refused() {
     for (of_ca, of_node, fault) in [
-        ("P-256", "P-521", "tls.key is a kind of key that cannot be used: it must be ECDSA with P-256"),
-        ("P-521", "P-256", "the key of the CA must be ECDSA with P-256"),
+        ("P-521", "P-521", None),
+        ("P-256", "P-224", Some("tls.key is a kind of key that cannot be used: it must be ECDSA with P-256")),
+        ("P-224", "P-256", Some("the key of the CA must be ECDSA with P-256")),
     ] {
         let dir = tempfile::tempdir().unwrap();
         let new = |curve| format!("req -x509 -newkey ec -pkeyopt ec_paramgen_curve:{curve} -nodes -subj /CN={curve}");
@@ -140,8 +141,11 @@ fn keys_on_a_curve_that_ring_lacks_are_refused() {
         let issued = "-CA ca.crt -CAkey ca.key -addext basicConstraints=CA:FALSE \
                       -addext subjectAltName=DNS:node.meridian -keyout tls.key -out tls.crt";
         run_openssl(dir.path(), &format!("{} {issued}", new(of_node)));
-        let error = node(dir.path().to_owned()).unwrap_err();
-        assert!(error.contains(fault), "{error}");
+        match (node(dir.path().to_owned()), fault) {
+            (Ok(_), None) => {}
+            (Err(error), Some(fault)) if error.contains(fault) => {}
+            (opened, _) => panic!("a CA with {of_ca} and a node with {of_node}: {opened:?}"),
+        }
     }
 }
 

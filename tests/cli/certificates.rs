@@ -13,7 +13,7 @@ use std::{
 use tokio_rustls::rustls::{
     RootCertStore,
     client::{WebPkiServerVerifier, danger::ServerCertVerifier as _},
-    crypto::ring,
+    crypto::aws_lc_rs,
     pki_types::{CertificateDer, UnixTime, pem::PemObject as _},
     server::WebPkiClientVerifier,
 };
@@ -47,8 +47,7 @@ type Judge = fn(certificate: &Path, authorities: &Path, name: &str) -> bool;
 fn rustls_accepts(certificate: &Path, authorities: &Path, name: &str) -> bool {
     let mut roots = RootCertStore::empty();
     CertificateDer::pem_file_iter(authorities).unwrap().for_each(|authority| roots.add(authority.unwrap()).unwrap());
-    #[expect(deprecated, reason = "it has no post-quantum key exchange; Cargo.toml says why we use it")]
-    let (roots, provider) = (Arc::new(roots), Arc::new(ring::default_provider()));
+    let (roots, provider) = (Arc::new(roots), Arc::new(aws_lc_rs::default_provider()));
     let servers = WebPkiServerVerifier::builder_with_provider(roots.clone(), provider.clone()).build().unwrap();
     let clients = WebPkiClientVerifier::builder_with_provider(roots, provider).build().unwrap();
     let (certificate, now) = (CertificateDer::from_pem_file(certificate).unwrap(), UnixTime::now());

@@ -1,9 +1,9 @@
 //! Rows that a backup should have and does not. A backup with any is *partial*.
 
 use super::Binary;
+use aws_lc_rs::digest::{SHA256, digest};
 use meridian_base::key::{KeyKind, Layout, Span, Tokens, first_u64, integer_of_key, printable};
 use meridian_placement::{Keyspace, Map, Partition, backups::Part};
-use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use std::fmt;

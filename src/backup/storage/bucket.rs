@@ -69,8 +69,7 @@ impl Bucket {
             Path::parse(path).map_err(|_| BackupError::Usage(format!("s3://{place} is not s3://BUCKET/PATH")))?;
         let variables = Variables::of_process();
         let builder = variables.builder(bucket).map_err(BackupError::Usage)?;
-        #[expect(deprecated, reason = "it has no post-quantum key exchange; Cargo.toml says why we use it")]
-        let _installed_before = crypto::ring::default_provider().install_default();
+        let _installed_before = crypto::aws_lc_rs::default_provider().install_default();
         let build = |builder: AmazonS3Builder| match builder.build() {
             Ok(store) => Ok(Box::new(PrefixStore::new(store, path.clone())) as Box<dyn ObjectStore>),
             Err(error) => Err(BackupError::Usage(describe(&error))),

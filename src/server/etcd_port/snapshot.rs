@@ -1,6 +1,7 @@
 //! `Snapshot`: the store as a file that etcd can restore, followed by the file's SHA-256.
 
 use super::{auth_changes::Scope, calls::Admitted, rights, streams::Subscriber};
+use aws_lc_rs::digest::{Context, SHA256};
 use bytes::Bytes;
 use futures_util::{
     StreamExt as _, TryStreamExt as _,
@@ -8,7 +9,6 @@ use futures_util::{
 };
 use meridian_etcd::{Fault, pb::SnapshotResponse};
 use meridian_service::etcd::Lane;
-use ring::digest::{Context, SHA256};
 use std::sync::Arc;
 use tokio::time::Instant;
 

@@ -147,10 +147,12 @@ fn the_keys_of_a_self_signed_etcd_stay_protected() {
 
 #[test]
 #[ignore = "needs etcd"]
-fn an_etcd_with_automatic_certificates_is_refused_with_the_way_over_a_snapshot() {
+fn an_etcd_with_automatic_certificates_is_imported() {
     let setup = Setup::new();
     let url = format!("https://{}", free_address("127.0.79.16"));
     let _etcd =
         setup.etcd_with("--auto-tls --data-dir data", &url, "--insecure-transport=false --insecure-skip-tls-verify");
-    setup.refused(&format!("etcd import {url} --source-cacert data/fixtures/client/cert.pem"), "etcdctl snapshot save");
+    // Its key is on the curve P-521.
+    let result = setup.import(&format!("{url} --source-cacert data/fixtures/client/cert.pem"));
+    assert_eq!(missing(&result), ["public"]);
 }

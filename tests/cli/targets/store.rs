@@ -10,7 +10,7 @@ use std::{
 };
 use tokio_rustls::rustls::{
     ServerConfig, ServerConnection, StreamOwned,
-    crypto::ring,
+    crypto::aws_lc_rs,
     pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject as _},
 };
 
@@ -70,8 +70,7 @@ impl Store {
 fn tls_config(folder: &Path) -> Arc<ServerConfig> {
     let certificate = CertificateDer::from_pem_file(folder.join("tls.crt")).unwrap();
     let key = PrivateKeyDer::from_pem_file(folder.join("tls.key")).unwrap();
-    #[expect(deprecated, reason = "it has no post-quantum key exchange; Cargo.toml says why we use it")]
-    let builder = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()));
+    let builder = ServerConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()));
     let builder = builder.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
     Arc::new(builder.with_single_cert(vec![certificate], key).unwrap())
 }

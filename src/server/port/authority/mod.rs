@@ -7,8 +7,7 @@
 mod header_block;
 
 use bytes::{Buf as _, Bytes, BytesMut};
-use header_block::{BLOCK_BYTES_MAX, END_HEADERS, HEAD_BYTES, HEADERS, HeaderBlock};
-use httlib_hpack::Decoder;
+use header_block::{BLOCK_BYTES_MAX, HeaderCodec};
 use http::uri::Authority;
 use std::{
     io,
@@ -17,14 +16,20 @@ use std::{
 use tokio::io::ReadBuf;
 
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
-const AUTHORITY: &[u8] = b":authority";
 const READ_BYTES: usize = 4 << 10;
+
+/// The head of a frame: length u24, type, flags, stream u32 (RFC 9113, 4.1).
+const HEAD_BYTES: usize = 9;
+const HEADERS: u8 = 1;
+const CONTINUATION: u8 = 9;
+const END_HEADERS: u8 = 0x04;
 
 /// Stands between a socket and HTTP/2.
 #[derive(Default)]
 pub(super) struct AuthorityFilter {
     stage: FilterStage,
-    decoder: Decoder<'static>,
+    /// Made for the first call, so that a silent connection has none of its buffers.
+    codec: Option<HeaderCodec>,
     input: BytesMut,
     /// So many bytes pass unchanged before the next frame.
     passing: usize,
@@ -96,7 +101,7 @@ impl AuthorityFilter {
         let [kind, flags] = [head[0], head[1]];
         if self.block_bytes == 0 && kind != HEADERS {
             self.passing = end;
-        } else if end > BLOCK_BYTES_MAX {
+        } else if end > BLOCK_BYTES_MAX || (self.block_bytes > 0 && kind != CONTINUATION) {
             self.step_aside()?;
         } else if end > self.input.len() {
             return Ok(false);
@@ -111,19 +116,18 @@ impl AuthorityFilter {
 
     /// Handles the headers of one call, which are the first bytes of the input.
     fn take_block(&mut self, bytes: usize) -> io::Result<()> {
-        let Some(mut block) = HeaderBlock::read(&self.input[..bytes], &mut self.decoder) else {
+        let codec = self.codec.get_or_insert_with(HeaderCodec::new);
+        let Some(mut headers) = codec.decode(&self.input[..bytes]) else {
             return self.step_aside();
         };
-        let mut authorities = block.fields.iter().filter(|(name, _)| name == AUTHORITY);
-        if matches!(self.stage, FilterStage::FirstCall)
-            && authorities.all(|(_, value)| Authority::try_from(value.as_slice()).is_ok())
-        {
+        let authority = headers.pseudo_mut().authority.take();
+        let is_accepted = authority.is_none_or(|authority| Authority::try_from(&*authority).is_ok());
+        if is_accepted && matches!(self.stage, FilterStage::FirstCall) {
             return self.step_aside();
         }
 
         self.stage = FilterStage::Rewriting;
-        block.fields.retain(|(name, _)| name != AUTHORITY);
-        self.output = block.write().ok_or_else(malformed)?.into();
+        self.output = codec.encode(headers).ok_or_else(malformed)?.into();
         self.input.advance(bytes);
         Ok(())
     }

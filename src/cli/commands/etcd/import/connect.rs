@@ -1,6 +1,6 @@
 //! The options that name the source of an import, and connections to its endpoints.
 
-use super::trust::{Trusted, has_p521_key};
+use super::trust::Trusted;
 use crate::failure::Failure;
 use anyhow::{Context as _, anyhow};
 use clap::Args;
@@ -17,7 +17,7 @@ use tokio_rustls::{
     TlsConnector,
     rustls::{
         ClientConfig,
-        crypto::ring,
+        crypto::aws_lc_rs,
         pki_types::{CertificateDer, PrivateKeyDer, ServerName, pem::PemObject as _},
         sign::{CertifiedKey, SingleCertAndKey},
     },
@@ -33,9 +33,6 @@ const PING_EVERY: Duration = Duration::from_secs(10);
 const STREAM_WINDOW_BYTES: u32 = 2 << 20;
 /// The same for the connection. It is larger, so that a watch that is not read does not block other calls.
 const CONNECTION_WINDOW_BYTES: u32 = 4 * STREAM_WINDOW_BYTES;
-/// How to import an etcd whose keys cannot be used here.
-const P_521_ADVICE: &str = "has a key of the curve P-521, as `etcd --auto-tls` makes it, which this program cannot use. Stop the \
-                            clients, save the keys with `etcdctl snapshot save FILE`, and run `meridian etcd import FILE`";
 
 /// The etcd to copy.
 #[derive(Args, Clone, Debug)]
@@ -87,12 +84,6 @@ impl SourceArgs {
         has_proof.then(|| Self { source_cert: None, source_key: None, source_user: None, ..self.clone() })
     }
 
-    /// What to do if no connection could be made, and a certificate is the likely cause.
-    pub(super) fn advice(&self) -> Option<String> {
-        let file = self.source_cacert.as_ref()?;
-        certificates(file).ok()?.iter().any(has_p521_key).then(|| format!("{} {P_521_ADVICE}", file.display()))
-    }
-
     /// The name and the password.
     pub(super) fn login(&self) -> Result<Option<pb::AuthenticateRequest>, Failure> {
         let Some(name) = self.source_user.clone() else { return Ok(None) };
@@ -113,8 +104,7 @@ impl SourceArgs {
     }
 
     fn tls(&self, ca: &Path) -> anyhow::Result<TlsConnector> {
-        #[expect(deprecated, reason = "it has no post-quantum key exchange; Cargo.toml says why we use it")]
-        let provider = Arc::new(ring::default_provider());
+        let provider = Arc::new(aws_lc_rs::default_provider());
         let builder =
             ClientConfig::builder_with_provider(Arc::clone(&provider)).with_safe_default_protocol_versions()?;
         let trusted = Trusted::new(certificates(ca)?, Arc::clone(&provider));
@@ -124,9 +114,6 @@ impl SourceArgs {
             None => builder.with_no_client_auth(),
             Some((certificate, key)) => {
                 let chain = certificates(certificate)?;
-                if has_p521_key(&chain[0]) {
-                    return Err(anyhow!("{} {P_521_ADVICE}", certificate.display()));
-                }
                 let unusable = || format!("cannot read a private key from {}", key.display());
                 let private = PrivateKeyDer::from_pem_file(key).with_context(unusable)?;
                 let private = provider.key_provider.load_private_key(private).with_context(unusable)?;

@@ -72,7 +72,6 @@ impl Source {
             }
             source.session.lock().await.take();
         }
-        causes.extend(args.advice().map(|advice| format!("\n{advice}")));
         Err(anyhow!("cannot read the etcd; check the URLs and the certificates:{}", causes.concat()).into())
     }
 

@@ -17,14 +17,6 @@ use tokio_rustls::rustls::{
 };
 use x509_cert::{Certificate, der::Decode as _};
 
-/// The object identifier of the curve P-521, in DER.
-const P_521: &[u8] = &[0x06, 0x05, 0x2b, 0x81, 0x04, 0x00, 0x23];
-
-/// Whether a certificate has a key of the curve P-521, which the library ring cannot use.
-pub(super) fn has_p521_key(certificate: &CertificateDer<'_>) -> bool {
-    memchr::memmem::find(certificate, P_521).is_some()
-}
-
 /// The certificates of `--source-cacert`.
 #[derive(Debug)]
 pub(super) struct Trusted {
@@ -108,8 +100,7 @@ mod tests {
             wanted.self_signed(&rcgen::KeyPair::generate().unwrap()).unwrap().der().clone()
         };
         let own = self_signed();
-        #[expect(deprecated, reason = "as in `connect`")]
-        let provider = Arc::new(tokio_rustls::rustls::crypto::ring::default_provider());
+        let provider = Arc::new(tokio_rustls::rustls::crypto::aws_lc_rs::default_provider());
         let trusted = Trusted::new(vec![own.clone()], provider).unwrap();
         let accepts = |shown: &CertificateDer<'_>, host: &str, year: u64| {
             let now = UnixTime::since_unix_epoch(Duration::from_secs((year - 1970) * 365 * 86_400));
