@@ -4,10 +4,7 @@
 //! known to lead the group, then to the other members, until one of them answers. If a member names another leader,
 //! that node is asked next.
 
-use super::{
-    peers::{levels::KnownLevels, liveness::Liveness},
-    replicas::Replicas,
-};
+use super::{old_level, peers::liveness::Liveness, replicas::Replicas};
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use futures_util::future::BoxFuture;
 use meridian_base::{
@@ -96,8 +93,8 @@ impl DriverClient {
     /// answer is repeated until the deadline.
     ///
     /// # Errors
-    /// `VERSION_MISMATCH` if a node cannot read the command; the driver's refusal; `NO_QUORUM` or `LEADER_UNKNOWN` when it
-    /// cannot be reached in time. Their outcome is unknown if any member may have taken the command.
+    /// The driver's refusal; `NO_QUORUM` or `LEADER_UNKNOWN` when it cannot be reached in time. Their outcome is unknown if
+    /// any member may have taken the command.
     #[inline(never)]
     pub fn execute<'f>(
         &'f self,
@@ -105,6 +102,8 @@ impl DriverClient {
         deadline: Instant,
     ) -> BoxFuture<'f, Result<placement::Reply, Error>> {
         Box::pin(async move {
+            old_level::hold_command(&self.routing, command, deadline).await?;
+
             let body = command.encode();
             let mut leader = self.routing.leader(DRIVER).map(|leader| leader.node);
             let mut outcome = Outcome::NotApplied;
@@ -114,7 +113,6 @@ impl DriverClient {
                     && let Some(to) = self.candidates(leader).into_iter().find(|node| !asked.contains(node))
                 {
                     asked.push(to);
-                    self.check_readable(command).map_err(|error| error.outcome(outcome))?;
                     match self.execute_at(to, body.clone(), deadline).await {
                         Ok(answer) => {
                             *self.last_answerer.lock() = Some(to);
@@ -137,16 +135,6 @@ impl DriverClient {
                 sleep(ATTEMPT_PAUSE).await;
             }
         })
-    }
-
-    /// Checks that all nodes can read a command. A node of the first release would put any command into the log, also one
-    /// that it cannot apply.
-    fn check_readable(&self, command: &Command) -> Result<(), Error> {
-        let level = command.feature_level();
-        if self.endpoint.feature_level().is_at_least(level) {
-            return Ok(());
-        }
-        KnownLevels::of(&self.routing.map(), &self.endpoint, &self.liveness).require(level)
     }
 
     /// The nodes to try, in order.

@@ -12,6 +12,7 @@ use super::{
     Node,
     machines::DriverMachine,
     maps::{sender, with_whole},
+    old_level,
     reshape::{merge, split},
     soft_state::SoftState,
 };
@@ -62,6 +63,10 @@ pub(super) async fn run(node: Weak<Node>, group: Group<DriverMachine>) {
         }
         to_send.notify_one();
         let (state, this) = (group.read(|machine, _| machine.state().without_history()), Arc::clone(&node));
+        if old_level::is_old(state.map()) {
+            continue;
+        }
+
         let decisions;
         (decisions, leader) = with_whole(&state.map().clone(), move || (leader.decide(&this, &state), leader)).await;
         write_decisions(&node, &group, decisions).await;

@@ -20,6 +20,7 @@ use super::{
     leadership::leaders,
     machines::{DriverMachine, PartitionMachine},
     maps::{on_own_thread, versions::Versions},
+    old_level,
     replicas::Replicas,
     reshape::{children, donors, held_logs, last_copies, missed_splits, recovery},
 };
@@ -130,6 +131,9 @@ pub(super) fn inform_transport(endpoint: &Endpoint, map: &Map, old: &Map) {
 
 /// Follows the map for as long as the node runs. `map` is the one that it started with, and `stored` its [`start::plan`].
 pub(super) async fn run(node: Weak<Node>, mut map: Arc<Map>, stored: VecDeque<start::Stored>) {
+    if let Some(this) = node.upgrade() {
+        old_level::hold_partitions(&this, &map).await;
+    }
     if let Some(this) = node.upgrade().filter(|_| !stored.is_empty()) {
         start::run(&this, &map, stored).await;
         this.ping_now.notify_one();
@@ -283,6 +287,14 @@ async fn try_replica(node: &Arc<Node>, map: &Map, partition: &placement::Partiti
         );
     }
     false
+}
+
+/// Runs the replica of the placement driver, if this durable map gives the node one.
+pub(crate) async fn run_only_driver(node: &Arc<Node>, map: &Map) {
+    let Some(driver) = map.driver().filter(|_| node.lost_files().is_none()) else { return };
+    let Some(replica) = driver.replica_on(node.id()) else { return };
+    try_replica(node, map, driver, replica).await;
+    node.loading.opening.lock().finish(DRIVER);
 }
 
 /// Makes sure that a replica runs here.

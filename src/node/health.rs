@@ -113,7 +113,8 @@ pub fn check_serving(node: &Node) -> Result<(), String> {
         return Ok(());
     }
     let is_one_way = |id: &NodeId| {
-        node.liveness.silence(*id) >= UNREADY_AFTER && node.endpoint.transport().highest_level(*id).is_some()
+        let is_connected = node.endpoint.transport().highest_level(*id) >= Some(node.feature_level().get());
+        is_connected && node.liveness.silence(*id) >= UNREADY_AFTER
     };
     if let Some((other, own)) = map.nodes().keys().find(|id| is_one_way(id)).zip(map.node(node.id())) {
         return Err(format!(

@@ -43,6 +43,7 @@
 //! | Who pings whom, and how does a node learn of the others in a large cluster? | `upkeep::pings`, `peers::watched`; `upkeep::news` |
 //! | What do nodes tell each other of their health? | `peers::conditions`, with what `upkeep::followers` and `disk` find out |
 //! | Which feature levels do the nodes know? Who raises the level of the cluster? | `peers::levels`, `upgrade` |
+//! | What happens when a node starts with the data of an old feature level? | `old_level` |
 //! | Where do the figures for planning come from? | `partition::traffic`, `pressure`, `upkeep::load_reports`, `soft_state` |
 //! | What is in the data directory? | [`identity`] |
 //! | Which settings are there? | [`config`] |
@@ -70,6 +71,7 @@ mod limits;
 mod loading;
 mod machines;
 mod maps;
+mod old_level;
 pub mod partition;
 mod parts;
 mod peers;
@@ -113,6 +115,7 @@ pub use machines::{DriverMachine, NewChildren, PartitionMachine};
 pub use maps::confirm::confirm_map;
 pub use maps::copies::{map_where, members_without_drop, nodes_behind, version_after_commands};
 pub use maps::with_whole;
+pub use old_level::{check_not_held, raise_old_level};
 pub use partition::lock_queues::{LockQueues, Place as LockPlace, Waited};
 pub use partition::read_rule::OldBounds;
 pub use partition::traffic::ReplicaFigures;

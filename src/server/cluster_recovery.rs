@@ -43,7 +43,7 @@ pub(super) type Recovery = Result<v1::RecoverClusterReply, Error>;
 impl Process {
     /// Describes a recovery from this node, begins it, or tells its result.
     pub(super) async fn recover_cluster(&self, request: v1::RecoverClusterRequest) -> Recovery {
-        let running = self.running()?;
+        let running = self.running_or_held()?;
         let node = running.responder.node();
         let map = node.routing().map();
         if request.accept_data_loss {
@@ -70,14 +70,12 @@ impl Process {
         self.check_alone(node, &map).await.map_err(refusal)?;
         node::check_has_files(node)?;
 
-        let (mut rows, mut gaps) = (BTreeMap::new(), Vec::new());
-        for partition in map.partition_table().values().filter(|partition| partition.keyspace != DRIVER_KEYSPACE) {
-            let here = [partition.id].into_iter().chain(partition.split.iter().map(|split| split.child));
-            let here: Vec<_> = here.filter_map(|id| node.partition(id)).collect();
-            gaps.extend(here.is_empty().then(|| (partition.keyspace, partition.span.clone())));
-            let count = here.iter().map(|here| here.group().read(|machine, _| machine.store().rows()));
-            *rows.entry(partition.keyspace).or_default() += count.sum::<u64>();
-        }
+        // A held node has opened no partition, so its files must tell what it has. That takes too long to do it twice.
+        let (rows, gaps) = match self.data.as_ref().filter(|_| node.is_held()) {
+            None => rows_in_memory(node, &map),
+            Some(_) if request.accept_data_loss => Default::default(),
+            Some(data) => Stopped::read(&[data]).await.map(|found| (rows_found(&found), found.gaps))?,
+        };
         if request.accept_data_loss {
             self.recovery_asked.send_replace(Some(request));
         }
@@ -90,7 +88,7 @@ impl Process {
     pub(super) async fn prepare_recovery(&self) -> bool {
         let _takes_requests = self.recovery_asked.subscribe();
         let prepared = async {
-            let node = Arc::clone(self.running()?.responder.node());
+            let node = Arc::clone(self.running_or_held()?.responder.node());
             self.scope.run(node::secure_files(Arc::clone(&node))).await?;
             // Reading all files takes long enough for another node to come back.
             self.check_alone(&node, &node.routing().map()).await.map_err(refusal)
@@ -143,6 +141,26 @@ impl Process {
         }
         Ok(())
     }
+}
+
+/// How many rows of each keyspace a node has, and the positions of which it has no replica.
+fn rows_in_memory(node: &Node, map: &Map) -> (BTreeMap<KeyspaceId, u64>, Vec<(KeyspaceId, Span)>) {
+    let (mut rows, mut gaps) = (BTreeMap::new(), Vec::new());
+    for partition in map.partition_table().values().filter(|partition| partition.keyspace != DRIVER_KEYSPACE) {
+        let here = [partition.id].into_iter().chain(partition.split.iter().map(|split| split.child));
+        let here: Vec<_> = here.filter_map(|id| node.partition(id)).collect();
+        gaps.extend(here.is_empty().then(|| (partition.keyspace, partition.span.clone())));
+        let count = here.iter().map(|here| here.group().read(|machine, _| machine.store().rows()));
+        *rows.entry(partition.keyspace).or_default() += count.sum::<u64>();
+    }
+    (rows, gaps)
+}
+
+/// How many rows of each keyspace a data directory has.
+fn rows_found(found: &Stopped) -> BTreeMap<KeyspaceId, u64> {
+    let mut rows = BTreeMap::new();
+    found.pieces.iter().for_each(|piece| *rows.entry(piece.keyspace).or_default() += piece.store.rows());
+    rows
 }
 
 fn refusal(why: String) -> Error {
@@ -228,9 +246,7 @@ pub(super) async fn recover_directory(path: &Path, revision_jump: Option<u64>) -
         let survivor =
             identity.and_then(|identity| identity.node).ok_or_else(|| failed(&"the directory has no node"))?;
         let found = Stopped::read(&[&data]).await?;
-        let mut rows = BTreeMap::new();
-        found.pieces.iter().for_each(|piece| *rows.entry(piece.keyspace).or_default() += piece.store.rows());
-        let mut reply = describe(&found.map, survivor, &rows, &found.gaps);
+        let mut reply = describe(&found.map, survivor, &rows_found(&found), &found.gaps);
         reply.losses.extend(found.faults.iter().cloned());
         let wall_ms = SystemClock.wall_ms();
         reply.restore_commands = restore_commands(&found.map, &found.losses, wall_ms);

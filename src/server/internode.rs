@@ -30,7 +30,7 @@ const CALL_BACK_MAX: Duration = Duration::from_secs(4);
 /// Receives the frames of another node until the connection ends.
 pub(super) async fn take_frames(process: &Process, stream: impl AsyncRead + AsyncWrite + Unpin, newcomer: &Newcomer) {
     let taken = async {
-        match process.running() {
+        match process.running_or_held() {
             Ok(running) => running.frames.serve(stream, || newcomer.recognize()).await,
             Err(error) => tcp::refuse(stream, &error).await,
         }
@@ -82,7 +82,7 @@ impl InternodeService {
             );
             return Err(Error::new(ErrorKind::VersionMismatch, message));
         }
-        let running = self.0.running()?;
+        let running = self.0.running_for(Level::from_number(request.feature_level))?;
         if !request.cluster_id.is_empty() && request.cluster_id != running.cluster_id {
             let (ours, theirs) = (running.cluster_id.clone(), request.cluster_id);
             return Err(Refusal::ClusterMismatch { ours, theirs }.into());

@@ -279,7 +279,8 @@ pub trait Transport: Send + Sync + 'static {
     /// The feature level of the cluster, as this node knows it.
     fn feature_level(&self) -> &ClusterLevel;
 
-    /// The highest feature level that the release on a node knows. `None`: there is no connection to the node.
+    /// The highest feature level that the release on a node knows. `None`: there is no connection to the node, and it
+    /// was not refused for a level below [`Level::OLDEST`].
     fn highest_level(&self, node: NodeId) -> Option<Level>;
 
     /// Sets the function to call when a connection has ended: frames that were sent over it may not have arrived. The

@@ -230,7 +230,7 @@ CASES: dict[str, tuple[Callable[[Cluster], None], Setup]] = {
     "cut-link-five": (cut_link, Setup(nodes=5)),
     # It needs the most CPU time, so it runs beside cases that count no elections.
     "wrong-leader": (wrong_leader, Setup()),
-    # A leader of an older release may not bear slow links, so the older node only follows there.
+    # Beside release 0.8. A drained node only follows, so each case knows which release leads.
     "older-thin-link": (thin_link, Setup(older=(1,), drained=1)),
     "older-long-link": (long_link, Setup(older=(1,), drained=1)),
     "older-gets-snapshot": (snapshot, Setup(settings=SHORT_LOG, older=(1,), drained=1)),

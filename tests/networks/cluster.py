@@ -28,7 +28,7 @@ class Setup:
     nodes: int = 3  # Each node has a replica of every partition.
     tls: bool = False
     settings: tuple[str, ...] = ()
-    older: tuple[int, ...] = ()  # These sites run an older release.
+    older: tuple[int, ...] = ()  # These sites run release 0.8.
     drained: int | None = None  # This site leads no partition.
     names: str | None = None  # "each": nodes advertise names. "shared": `join` is one name for all nodes.
 

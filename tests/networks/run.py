@@ -66,7 +66,7 @@ def parse_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("cases", nargs="*", metavar="CASE", help=f"by default all: {', '.join(CASES)}")
     parser.add_argument("--meridian", type=Path, default=TARGET / "debug/meridian", help="the program to test")
-    parser.add_argument("--older", type=Path, help="the program of an older release, for the cases older-*")
+    parser.add_argument("--older", type=Path, help="the program of release 0.8, for the cases older-*")
     parser.add_argument("--jobs", type=int, default=3, help="cases that run at the same time")
     options = parser.parse_args()
     possible = [name for name, (_, setup) in CASES.items() if options.older or not setup.older]

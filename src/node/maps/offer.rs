@@ -32,7 +32,7 @@ struct Relay {
 }
 
 /// Asks a node for its versions.
-pub(super) async fn ask(node: &Node, id: NodeId) -> Option<Versions> {
+pub(crate) async fn ask(node: &Node, id: NodeId) -> Option<Versions> {
     if id == node.id() {
         return Some(Versions::with_driver(node));
     }

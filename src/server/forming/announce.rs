@@ -68,7 +68,7 @@ impl Process {
                 &format!("this node cannot reach its cluster yet: {}; trying again", error.message),
             );
         }
-        self.go_on_after(error).map(|()| false)
+        go_on_after(error).map(|()| false)
     }
 
     async fn tell_process(&self, node: &Node, identity: &Identity, address: &str) -> Result<bool, Error> {
@@ -83,24 +83,9 @@ impl Process {
             }
             Err(error) if error.kind() == ErrorKind::ClusterMismatch => self.report_stranger(address, &error),
             Err(error) if error.kind() == ErrorKind::NodeNeeded => self.warn_of("address", &error.message),
-            Err(error) => self.go_on_after(error)?,
+            Err(error) => go_on_after(error)?,
         }
         Ok(false)
-    }
-
-    /// Returns the error if it must end this process.
-    fn go_on_after(&self, error: Error) -> Result<(), Error> {
-        if let Some(owner) = owner_of_address(&error) {
-            let text = format!(
-                "the map has the address {} for {owner}, and gives it to this node only from feature level 5 on. This node \
-                 serves meanwhile; run `meridian cluster upgrade`",
-                self.advertised
-            );
-            self.warn_of("address", &text);
-            return Ok(());
-        }
-        tracing::debug!(%error, "the cluster does not know the address of this node yet");
-        if is_final(&error) { Err(error) } else { Ok(()) }
     }
 
     fn warn_of(&self, subject: &str, text: &str) {
@@ -108,4 +93,12 @@ impl Process {
             tracing::warn!("{text}");
         }
     }
+}
+
+/// Returns the error if it must end this process.
+fn go_on_after(error: Error) -> Result<(), Error> {
+    tracing::debug!(%error, "the cluster does not know the address of this node yet");
+    // A map of an old feature level gives no node the address of another. This node is about to raise that level.
+    let ends = is_final(&error) && owner_of_address(&error).is_none();
+    if ends { Err(error) } else { Ok(()) }
 }

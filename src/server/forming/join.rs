@@ -95,12 +95,7 @@ impl Process {
             Ok(log)
         })?;
         let (Some(cluster_id), Some(id)) = (identity.cluster_id.clone(), identity.node) else { return Ok(()) };
-        // Other nodes of an older release may have a wildcard certificate. They count until all have told that they have none.
-        if let Some(certificates) =
-            self.security.certificates().filter(|_| map.version() > 0 && map.feature_level() < Level::FIFTH)
-        {
-            certificates.accept_wildcards(true);
-        }
+        self.accept_unnoted_wildcards(&map);
         let is_half_formed = identity.founder && map.version() == 0;
         if !is_half_formed {
             self.forming.set_cluster(&cluster_id);
@@ -140,8 +135,7 @@ impl Process {
             number => Level::from_number(number),
         };
         // A cluster that is formed with TLS is never open: neither to plain connections, nor to requests without a token.
-        // Level 1 knows neither. Such clusters are for tests of upgrades.
-        let is_secure = self.security.certificates().is_some() && level > Level::FIRST;
+        let is_secure = self.security.certificates().is_some();
         let deadline = Instant::now() + CREATE_DEADLINE;
         let found = node.found(cluster_id, register, request.replicas, level, is_secure, deadline);
         self.scope.run(found).await?;

@@ -20,6 +20,7 @@
 mod announce;
 pub(crate) mod founder;
 pub(crate) mod join;
+mod old_level;
 mod peers;
 pub(crate) mod resume;
 mod starting;

@@ -137,7 +137,7 @@ impl Process {
 
     /// Checks whether another process may run as the node that it names.
     pub(crate) async fn may_resume(&self, request: pb::ResumeRequest) -> Result<pb::ResumeReply, Error> {
-        let running = self.running()?;
+        let running = self.running_for(Level::from_number(request.feature_level))?;
         let node = running.responder.node();
         if request.cluster_id != running.cluster_id {
             let (ours, theirs) = (running.cluster_id.clone(), request.cluster_id);
@@ -167,7 +167,7 @@ impl Process {
         start: &Start,
         keeps_data: bool,
     ) -> Result<(), Error> {
-        let running = self.running()?;
+        let running = self.running_or_held()?;
         let node = running.responder.node();
         let map = node.routing().map();
         if map.has_forgotten(id) {

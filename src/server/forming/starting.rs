@@ -51,7 +51,7 @@ impl Process {
 
     /// Takes the report of another node.
     pub(crate) fn receive_start(&self, report: pb::ReportStartRequest) -> Result<pb::ReportStartReply, Error> {
-        let running = self.running()?;
+        let running = self.running_or_held()?;
         let pb::ReportStartRequest { done_bytes, due_bytes, left_ms, still_ms, .. } = report;
         if report.cluster_id != running.cluster_id {
             return Err(Refusal::ClusterMismatch { ours: running.cluster_id.clone(), theirs: report.cluster_id }.into());

@@ -228,6 +228,13 @@ impl Process {
 
     /// The running node, or why there is none.
     pub(crate) fn running(&self) -> Result<Arc<Running>, Error> {
+        let running = self.running_or_held()?;
+        node::check_not_held(running.responder.node())?;
+        Ok(running)
+    }
+
+    /// The same, also while the node is [held](Node::is_held). For other nodes, and for the recovery of the cluster.
+    pub(crate) fn running_or_held(&self) -> Result<Arc<Running>, Error> {
         self.running.load_full().ok_or_else(|| self.not_running())
     }
 
@@ -336,6 +343,7 @@ impl Process {
         responder.etcd().set_rate(self.etcd_rate());
         let running = self.start_tasks(cluster_id, responder, transport);
         self.running.store(Some(Arc::new(Running { syncs, owners, ..running })));
+        env::spawn(Arc::clone(self).raise_old_level(Arc::clone(&node)));
         Ok(node)
     }
 

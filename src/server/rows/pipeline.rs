@@ -272,7 +272,7 @@ impl Client {
     /// Checks the requests of a bundle, and answers them or begins to. `is_lone`: the client has no other requests under way.
     fn begin(&mut self, process: &Arc<Process>, mut requests: Vec<op::Request>, is_lone: bool) {
         let running = process.running.load();
-        let responder = running.as_ref().map(|running| &running.responder);
+        let responder = running.as_ref().map(|running| &running.responder).filter(|it| !it.node().is_held());
         self.refuse_some(process, responder.map(|responder| &**responder.node()), &mut requests);
         let Some(first) = requests.first() else { return };
         if is_watch(&requests) {

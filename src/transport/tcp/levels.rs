@@ -27,9 +27,13 @@ impl Levels {
         self.cluster.admit(node, highest).map(|()| highest)
     }
 
-    /// Notes that a node may run another release now, because the connection to it has ended.
+    /// Notes that a node may run another release now, because the connection to it has ended. A release that is too old
+    /// is remembered until the node's next greeting, because its connections end at once.
     pub(super) fn forget(&self, node: NodeId) {
-        self.known_by.lock().remove(&node);
+        let mut known_by = self.known_by.lock();
+        if known_by.get(&node) >= Some(&Level::OLDEST) {
+            known_by.remove(&node);
+        }
     }
 
     /// The highest level that a node knows.

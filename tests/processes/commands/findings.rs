@@ -11,6 +11,7 @@ use crate::processes::{
 use serde_json::{Value, json};
 use std::{
     fs,
+    path::PathBuf,
     process::{Child, Command},
 };
 
@@ -44,17 +45,26 @@ async fn listed(fleet: &Fleet, index: usize, kind: &str) -> Value {
     .await
 }
 
+/// Makes the first node fail to write its owner file, by a folder. Returns that folder.
+async fn block_owner_file(fleet: &Fleet) -> PathBuf {
+    let in_the_way = fleet.data(0).join("owner.json.tmp");
+    // The node may be writing this file at the moment.
+    eventually(PATIENCE, "a folder", || async { fs::create_dir(&in_the_way).map_err(|error| error.to_string()) }).await;
+    fleet.ok(&["kv", "put", "a", "1"]);
+    in_the_way
+}
+
 #[tokio::test]
 async fn no_output_hides_a_warning() {
     let fleet = Fleet::unformed(1, &[]).await;
     assert_eq!(listed(&fleet, 0, "not_running").await["level"], "problem");
     counts(&fleet, 0, ("not_running", "problem"), 1).await;
-    fleet.ok(&["init", "--replicas", "1", "--feature-level", "5"]);
+    fleet.ok(&["init", "--replicas", "1"]);
     fleet.healthy().await;
     counts(&fleet, 0, ("not_running", "problem"), 0).await;
-    counts(&fleet, 0, ("upgrade_unfinished", "warning"), 1).await;
 
-    let finding = listed(&fleet, 0, "upgrade_unfinished").await;
+    block_owner_file(&fleet).await;
+    let finding = listed(&fleet, 0, "owner_unwritten").await;
     let warning = format!("warning: {}\n", finding["text"].as_str().unwrap());
     for (command, verdict) in [("cluster status", "healthy\n"), ("cluster doctor", "no problems\n")] {
         let (table, _) = ask(&fleet, 0, command);
@@ -66,19 +76,13 @@ async fn no_output_hides_a_warning() {
         assert!(found["findings"].as_array().unwrap().contains(&finding), "{found}");
         assert!(found["warnings"].as_array().unwrap().contains(&finding["text"]), "{found}");
     }
-
-    fleet.follow(&command_in(&warning, "cluster upgrade"));
-    fleet.is_rid_of("upgrade_unfinished").await;
 }
 
 #[tokio::test]
 #[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn a_node_tells_that_it_cannot_write_its_owner_file() {
     let fleet = Fleet::start(1, &[]).await;
-    let in_the_way = fleet.data(0).join("owner.json.tmp");
-    // The node may be writing this file at the moment.
-    eventually(PATIENCE, "a folder", || async { fs::create_dir(&in_the_way).map_err(|error| error.to_string()) }).await;
-    fleet.ok(&["kv", "put", "a", "1"]);
+    let in_the_way = block_owner_file(&fleet).await;
     let finding = listed(&fleet, 0, "owner_unwritten").await;
     assert_eq!((&finding["level"], &finding["nodes"]), (&json!("warning"), &json!([1])));
     counts(&fleet, 0, ("owner_unwritten", "warning"), 1).await;
@@ -163,7 +167,7 @@ impl Drop for Replaced {
     }
 }
 
-/// The cluster has feature level 5, from before the findings. With `RELEASED_PROGRAM`, the driver's leader runs that release.
+/// With `RELEASED_PROGRAM`, the driver's leader runs that release.
 #[tokio::test]
 #[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 async fn followers_count_findings_whoever_leads_the_driver_and_without_a_leader() {
@@ -174,7 +178,7 @@ async fn followers_count_findings_whoever_leads_the_driver_and_without_a_leader(
         Replaced::start(&mut fleet, 0, command)
     });
     eventually(PATIENCE, "a cluster", || async {
-        let (formed, why_not) = ask(&fleet, 0, "init --feature-level 5");
+        let (formed, why_not) = ask(&fleet, 0, "init");
         (!formed.is_empty()).then_some(()).ok_or(why_not)
     })
     .await;

@@ -28,34 +28,25 @@ fn swap_data(fleet: &Fleet, one: usize, other: usize) {
 
 #[tokio::test]
 #[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
-async fn two_nodes_swap_addresses_while_the_third_is_down_also_before_an_upgrade() {
-    for level in ["4", "5"] {
-        let mut fleet = Fleet::unformed(3, &[]).await;
-        fleet.ok(&["init", "--feature-level", level, "--deadline", "60s"]);
-        fleet.healthy().await;
-        let mut expected = ids(&fleet).await;
-        let rows = fleet.client().await.keyspace("default");
-        rows.put("before", "1").await.unwrap();
-        fleet.kill_all();
-        swap_data(&fleet, 1, 2);
-        fleet.start_alone(1, &[]);
-        fleet.start_alone(2, &[]);
-        eventually(PATIENCE, "a write", || async { rows.put("after", "2").await.map_err(|error| error.to_string()) })
-            .await;
-        fleet.start_alone(0, &[]);
-        fleet.healthy().await;
-        if level == "4" {
-            logged(&fleet, 1, "run `meridian cluster upgrade`").await;
-            fleet.ok(&["cluster", "upgrade"]);
-        }
-        (expected[1].1, expected[2].1) = (expected[2].1, expected[1].1);
-        eventually(PATIENCE, "the new addresses", || async {
-            let found = ids(&fleet).await;
-            if found == expected { Ok(()) } else { Err(format!("{found:?}")) }
-        })
-        .await;
-        assert_eq!(rows.get("before").await.unwrap().unwrap().value, "1");
-    }
+async fn two_nodes_swap_addresses_while_the_third_is_down() {
+    let mut fleet = Fleet::start(3, &[]).await;
+    let mut expected = ids(&fleet).await;
+    let rows = fleet.client().await.keyspace("default");
+    rows.put("before", "1").await.unwrap();
+    fleet.kill_all();
+    swap_data(&fleet, 1, 2);
+    fleet.start_alone(1, &[]);
+    fleet.start_alone(2, &[]);
+    eventually(PATIENCE, "a write", || async { rows.put("after", "2").await.map_err(|error| error.to_string()) }).await;
+    fleet.start_alone(0, &[]);
+    fleet.healthy().await;
+    (expected[1].1, expected[2].1) = (expected[2].1, expected[1].1);
+    eventually(PATIENCE, "the new addresses", || async {
+        let found = ids(&fleet).await;
+        if found == expected { Ok(()) } else { Err(format!("{found:?}")) }
+    })
+    .await;
+    assert_eq!(rows.get("before").await.unwrap().unwrap().value, "1");
 }
 
 #[tokio::test]

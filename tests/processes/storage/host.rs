@@ -1,6 +1,7 @@
 //! Nodes check their surroundings: files, descriptors and certificates.
 
 use super::fleet::{Fleet, PATIENCE, Ports, eventually, meridian};
+use crate::processes::membership::old_level::Recorded;
 use meridian::node::config::HTTP_PORT_OFFSET;
 use std::{
     fs,
@@ -185,15 +186,14 @@ async fn an_upgrade_locks_out_no_node_with_a_wildcard() {
     let [exact, wildcard] = [("exact", "node.corp.test"), ("wildcard", "*.corp.test")].map(|(folder, name)| {
         format!("--tls-name node.corp.test --tls {}", pki.issue(folder, Wanted { name, ..NODE }).display())
     });
-    let mut fleet = Fleet::unformed(2, &Vec::from_iter(exact.split(' '))).await;
-    succeeds(&fleet, &format!("init --replicas 2 --feature-level 4 {exact}")).await;
-    shows("200 OK", || page(&fleet, 1, "/readyz")).await;
-    shows("no problems", || run(&fleet, &format!("cluster doctor -o plain {exact}")).unwrap_or_default()).await;
-    fleet.kill_all();
-    fleet.start_node(0);
-    fleet.start_alone(1, &Vec::from_iter(wildcard.split(' ')));
-    shows("200 OK", || page(&fleet, 1, "/readyz")).await;
-    succeeds(&fleet, &format!("kv put k 1 {exact}")).await;
+    // Before level 5, a data directory does not note whether any node has a wildcard.
+    let mut recorded = Recorded::of("0.4").await;
+    recorded.start(0, &Vec::from_iter(exact.split(' ')));
+    recorded.start(1, &Vec::from_iter(wildcard.split(' ')));
+    let fleet = &recorded.fleet;
+    shows("200 OK", || page(fleet, 1, "/readyz")).await;
+    succeeds(fleet, &format!("kv put k 1 {exact}")).await;
+    assert!(fleet.data(0).join("WILDCARDS").exists());
 }
 
 fn openssl(folder: &Path, line: &str) -> bool {

@@ -25,7 +25,7 @@ pub struct Init {
     /// Replicas of each partition, for keyspaces that are created without --replicas
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=9))]
     replicas: u32,
-    /// Feature level of the new cluster, for tests of upgrades [default: the newest]
+    /// Feature level of the new cluster, for tests of upgrades; at least 8 [default: the newest]
     #[arg(long, value_name = "LEVEL", value_parser = clap::value_parser!(u32).range(1..))]
     feature_level: Option<u32>,
 }
@@ -83,14 +83,14 @@ pub async fn init(args: &Init, options: &Options, output: &mut Output) -> Result
 /// # Errors
 /// When the cluster gives no answer.
 pub async fn run(command: &Command, options: &Options, output: &mut Output) -> Result<(), Failure> {
-    let remote = Remote::connect(options).await?;
+    let remote = Remote::connect(options);
     match command {
-        Command::Status => status(&remote, output).await,
-        Command::Doctor(args) => doctor(args, &remote, output).await,
-        Command::Verify(args) => verify::run(args, &remote, output).await,
-        Command::Upgrade(args) => upgrade::run(args, &remote, output).await,
-        Command::Encrypt(args) => encrypt(args, &remote, output).await,
-        Command::Recover(args) => recover::run(args, &remote, options, output).await,
+        Command::Status => status(&remote.await?, output).await,
+        Command::Doctor(args) => doctor(args, &remote.await?, output).await,
+        Command::Verify(args) => verify::run(args, &remote.await?, output).await,
+        Command::Upgrade(args) => upgrade::run(args, &remote.await?, output).await,
+        Command::Encrypt(args) => encrypt(args, &remote.await?, output).await,
+        Command::Recover(args) => recover::run(args, options, output).await,
     }
 }
 

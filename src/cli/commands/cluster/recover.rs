@@ -5,7 +5,6 @@ use crate::{
     failure::Failure,
     options::{Format, Options},
     output::{Output, print_message},
-    remote::Remote,
 };
 use clap::Args;
 use indicatif::HumanCount;
@@ -40,8 +39,9 @@ pub struct Recover {
 ///
 /// # Errors
 /// A usage error without a flag, because nothing was changed, or an error of the cluster.
-pub async fn run(args: &Recover, remote: &Remote, options: &Options, output: &mut Output) -> Result<(), Failure> {
-    let admin = remote.client().admin().within(REQUEST_DEADLINE);
+pub async fn run(args: &Recover, options: &Options, output: &mut Output) -> Result<(), Failure> {
+    // A node that waits for a quorum to raise an old feature level sends no map, so the command does not wait for one.
+    let admin = options.client().dial().await?.admin().within(REQUEST_DEADLINE);
     let mut reply = admin.recover_cluster(v1::RecoverClusterRequest::default()).await?;
     if args.accept_data_loss {
         print_message(&format!("n{} stops, rewrites its replicas, and starts again", reply.survivor));
