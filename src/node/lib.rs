@@ -91,7 +91,7 @@ mod upgrade;
 mod upkeep;
 mod verify;
 
-pub use damage::{AskOlderNode, incidents::Incident};
+pub use damage::incidents::Incident;
 pub use disk::{DiskBudget, Measured, limit_disk};
 pub use follow_map::apply as apply_map;
 pub use health::{

@@ -177,10 +177,8 @@ impl Node {
             liveness: liveness.clone(),
             admission: Arc::clone(&admission),
             proposer: Proposer::start(),
-            feature_level: endpoint.feature_level().clone(),
         };
-        let feature_level = endpoint.feature_level().clone();
-        let new_children = NewChildren::new(Arc::clone(&follow_map), Arc::clone(&reconcile), feature_level);
+        let new_children = NewChildren::new(Arc::clone(&follow_map), Arc::clone(&reconcile));
         let replicas = Arc::new(Replicas::new(raft, recovered, new_children, context));
         let driver = DriverClient::new(&endpoint, &routing, &liveness, &replicas);
         Self {
@@ -241,7 +239,7 @@ impl Node {
         &self.liveness
     }
 
-    /// Whether the cluster is so large that nodes ping only their partners. That needs feature level 4.
+    /// Whether the cluster is so large that nodes ping only their partners.
     #[must_use]
     pub fn is_large(&self) -> bool {
         self.is_large.load(Ordering::Acquire)

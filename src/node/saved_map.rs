@@ -1,12 +1,11 @@
 //! The map on a node's disk.
 //!
-//! Saving a large map costs much more than applying a change of it. So from feature level 4 on, a node saves a large map
-//! at once only if the change [matters to it](Map::matters_to), and otherwise within [`SAVED_WITHIN`]. If it starts again
-//! before, it is like a node that was away: its [condition](crate::peers::conditions) tells the driver which map it has.
+//! Saving a large map costs much more than applying a change of it. So a node saves a large map at once only if the
+//! change [matters to it](Map::matters_to), and otherwise within [`SAVED_WITHIN`]. If it starts again before,
+//! it is like a node that was away: its [condition](crate::peers::conditions) tells the driver which map it has.
 
 use futures_util::future::BoxFuture;
 use meridian_base::{
-    feature::Level,
     invariant,
     key::NodeId,
     plant::{Bug, planted},
@@ -60,7 +59,6 @@ impl SavedMap {
         }
         invariant!(map.version() >= old.version(), "the saved map never goes back");
         let can_wait = !is_due
-            && map.feature_level() >= Level::FOURTH
             && map.nodes().len() + map.partition_table().len() > self.small_max
             && (!map.matters_to(me, &old) || planted(Bug::OwnChangeNotSaved));
         if !can_wait && !planted(Bug::MapNotKept) {

@@ -168,7 +168,7 @@ pub(super) async fn put_value(node: &Node, key: &'static str, value: Bytes) {
     here.write_all(vec![write], here.write_permit(deadline)).await.remove(0).unwrap();
 }
 
-/// The state of the placement driver in a new cluster of feature level 3.
+/// The state of the placement driver in a new cluster.
 pub(super) fn formed_state() -> meridian_placement::State {
     let node = RegisterNode {
         cluster_id: String::new(),
@@ -180,7 +180,7 @@ pub(super) fn formed_state() -> meridian_placement::State {
         ephemeral: false,
     };
     let (mut state, cluster_id, feature_level) =
-        (meridian_placement::State::new(), "c1".to_owned(), meridian_base::feature::Level::THIRD);
+        (meridian_placement::State::new(), "c1".to_owned(), meridian_base::feature::Level::LATEST);
     let form = meridian_placement::Command::Bootstrap {
         cluster_id,
         node,

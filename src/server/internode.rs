@@ -42,33 +42,6 @@ pub(super) async fn take_frames(process: &Process, stream: impl AsyncRead + Asyn
     }
 }
 
-impl Process {
-    /// Lets the node call `Digests`, which is how releases before 0.6 tell theirs.
-    pub(crate) fn older_digests(self: &Arc<Self>) -> meridian_node::AskOlderNode {
-        let weak = Arc::downgrade(self);
-        Box::new(move |id| {
-            let process = weak.upgrade();
-            let asked = async move { process?.digests_of(id).await };
-            Box::pin(async move {
-                let replicas = asked.await.unwrap_or_default().replicas;
-                replicas.into_iter().map(|one| (PartitionId(one.partition), (one.applied, one.digest))).collect()
-            })
-        })
-    }
-
-    async fn digests_of(&self, id: NodeId) -> Option<pb::DigestsReply> {
-        let running = self.running().ok()?;
-        let known = running.responder.node().routing().map().node(id)?.clone();
-        let mut client = pb::internode_client::InternodeClient::new(self.channel(&known.address).await.ok()?);
-        // The reply names no node, and another one may have that address by now. The first release does not tell its UUID.
-        let there = self.identify(&known.address).await.ok()?;
-        if !there.uuid.is_empty() && there.uuid != known.uuid {
-            return None;
-        }
-        client.digests(pb::DigestsRequest {}).await.ok().map(Response::into_inner)
-    }
-}
-
 /// The service.
 #[derive(Clone)]
 pub(crate) struct InternodeService(pub(crate) Arc<Process>);

@@ -13,10 +13,7 @@ use super::{
     link::{Link, SHORT_FRAME_BYTES},
 };
 use bytes::Bytes;
-use meridian_base::{
-    feature::{ClusterLevel, Level},
-    key::NodeId,
-};
+use meridian_base::{feature::ClusterLevel, key::NodeId};
 use meridian_env as env;
 use parking_lot::{Mutex, RwLock};
 use std::{
@@ -152,20 +149,8 @@ struct PendingCall {
 impl Outbound {
     /// The lane for a frame. Urgent frames share packets with the others unless they would wait behind them.
     fn lane(&self, to: NodeId, kind: Kind, is_urgent: bool) -> LaneId {
-        if !is_urgent {
-            return kind.lane();
-        }
-        let link = self.transport.links().to(to);
-        if !link.is_backed_up(kind.lane()) {
-            kind.lane()
-        } else if self.transport.feature_level().is_at_least(Level::FIFTH) {
-            LaneId::Control
-        } else if link.is_backed_up(LaneId::Bulk) {
-            LaneId::Normal
-        } else {
-            // Every release takes frames of any kind on this lane.
-            LaneId::Bulk
-        }
+        let would_wait = is_urgent && self.transport.links().to(to).is_backed_up(kind.lane());
+        if would_wait { LaneId::Control } else { kind.lane() }
     }
 
     /// Completes the call that this answer belongs to, if it still waits.

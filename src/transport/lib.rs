@@ -83,38 +83,38 @@ pub enum Kind {
     Survey = 17,
     /// Raft: asks a replica whether it still follows the sender.
     LeadershipCheck = 18,
-    /// What the clocks of the sender show. From feature level 2 on.
+    /// What the clocks of the sender show.
     Clock = 19,
-    /// Leases that have ended: their rows can be removed. From feature level 2 on.
+    /// Leases that have ended: their rows can be removed.
     LeasesEnded = 20,
-    /// What a node measures, for the web console: sent to the members of the placement driver. From feature level 2 on.
+    /// What a node measures, for the web console: sent to the members of the placement driver.
     NodeReport = 21,
-    /// Asks a member of the placement driver for what the nodes have reported. From feature level 2 on.
+    /// Asks a member of the placement driver for what the nodes have reported.
     HistoryQuery = 22,
-    /// A step of a transaction over several partitions, for the leader of one of them. From feature level 3 on.
+    /// A step of a transaction over several partitions, for the leader of one of them.
     Step = 23,
-    /// A request of etcd's API that a node forwards. From feature level 3 on.
+    /// A request of etcd's API that a node forwards.
     EtcdCall = 24,
-    /// Raft: the questions of [`Kind::LeadershipCheck`] for many groups. From feature level 4 on.
+    /// Raft: the questions of [`Kind::LeadershipCheck`] for many groups.
     LeadershipChecks = 25,
     /// Requests of clients for single rows of one partition (`meridian.v1.PipelineRequest`, answered by
-    /// `meridian.v1.PipelineReply`). From feature level 4 on.
+    /// `meridian.v1.PipelineReply`).
     ClientRequests = 26,
-    /// Requests of etcd's API that a node forwards, with the name of their store. From feature level 4 on.
+    /// Requests of etcd's API that a node forwards, with the name of their store.
     EtcdCalls = 27,
-    /// [`Kind::Ping`] and [`Kind::Clock`] in one, in a large cluster. From feature level 4 on.
+    /// [`Kind::Ping`] and [`Kind::Clock`] in one, in a large cluster.
     Beat = 28,
-    /// Asks a member of the placement driver what has changed in a large cluster. From feature level 4 on.
+    /// Asks a member of the placement driver what has changed in a large cluster.
     News = 29,
-    /// A [`Kind::MapChange`] that is long, such as a whole map. From feature level 4 on.
+    /// A [`Kind::MapChange`] that is long, such as a whole map.
     LongMapChange = 30,
-    /// Watches, long replies and figures of the stores of etcd's API, for a node without a replica. From feature level 4 on.
+    /// Watches, long replies and figures of the stores of etcd's API, for a node without a replica.
     EtcdRelay = 31,
-    /// Asks a node to bring the map of a third one up to date. From feature level 2 on; releases before 0.6 drop it.
+    /// Asks a node to bring the map of a third one up to date.
     MapRelay = 32,
-    /// Asks for the digests of replicas. Only nodes that know feature level 6 get it.
+    /// Asks for the digests of replicas.
     Digests = 33,
-    /// Asks a node to check all its data now, and how far it has come. Only nodes that know feature level 6 get it.
+    /// Asks a node to check all its data now, and how far it has come.
     Verify = 34,
 }
 
@@ -222,7 +222,7 @@ pub enum LaneId {
     Normal = 0,
     /// Frames that may be very long, such as the pieces of a snapshot.
     Bulk = 1,
-    /// Urgent frames, while their usual lane is backed up. From feature level 5 on.
+    /// Urgent frames, while their usual lane is backed up.
     Control = 2,
 }
 

@@ -414,7 +414,6 @@ mod tests {
         memory::{MemoryNetwork, Shape},
     };
     use bytes::Bytes;
-    use meridian_base::feature::Level;
     use tokio::time::sleep;
 
     const A: NodeId = NodeId(1);
@@ -475,14 +474,11 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_vote_does_not_wait_behind_data_and_a_hopeless_request_is_refused() {
-        for level in [Level::FOURTH, Level::FIFTH] {
-            let (_network, a) = caller(100_000);
-            a.feature_level().raise(level);
-            a.cast(B, Kind::RaftAppend, zeros(1_000_000)).unwrap();
-            assert!(a.call(B, Kind::RaftVote, zeros(50), SECOND / 4).await.is_ok());
-            sleep(2 * SECOND).await;
-            assert_eq!(a.call(B, Kind::ClientRequest, zeros(50_000), SECOND).await, Err(CallError::QueueFull));
-        }
+        let (_network, a) = caller(100_000);
+        a.cast(B, Kind::RaftAppend, zeros(1_000_000)).unwrap();
+        assert!(a.call(B, Kind::RaftVote, zeros(50), SECOND / 4).await.is_ok());
+        sleep(2 * SECOND).await;
+        assert_eq!(a.call(B, Kind::ClientRequest, zeros(50_000), SECOND).await, Err(CallError::QueueFull));
     }
 
     #[tokio::test(start_paused = true)]

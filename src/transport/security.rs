@@ -156,7 +156,7 @@ impl Security {
         match &self.certificates {
             Some(certificates) => {
                 match certificates.connect(open(via).await?, address, protocol).await {
-                    // The node was started without `--tls`, or runs an earlier release.
+                    // The node was started without `--tls`.
                     Err(error) if speaks_no_tls(&error) && !self.requires_tls() => {}
                     connected => return connected,
                 }

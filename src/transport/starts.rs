@@ -36,7 +36,7 @@ const RUNNING_WITHIN: Duration = Duration::from_millis(600);
 /// One start of a node's process.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Start {
-    /// Number of the start, from 1. 0 if it is unknown: the first release sends none.
+    /// Number of the start, from 1. 0 for a process without a data directory.
     pub count: u64,
     /// Random id of the process.
     pub process: u64,
@@ -181,7 +181,7 @@ impl KnownStarts {
     }
 
     /// Checks whether a process may run as `node`. Waits about a second for an earlier process to end. A process
-    /// without an id (0) belongs to the first release. It may run unless a process of a later release runs as `node`.
+    /// without a data directory tells no id (0) when it announces itself. It may run unless one with a directory runs as `node`.
     ///
     /// # Errors
     /// The conflict.
@@ -287,7 +287,6 @@ mod tests {
         assert!(original.next(14).next(15).continues(&second), "a start may be unknown");
         let much_later = (100..200).fold(original, |start, process| start.next(process));
         assert!(much_later.continues(&second) && much_later.earlier.len() == EARLIER_MAX);
-        // The first release sends no numbers.
         let last = Start { count: u64::MAX, ..Start::unnumbered(8) };
         assert!(!second.continues(&last), "the highest number that another node can send");
         assert!(Start::unnumbered(7).continues(&second) && second.continues(&Start::unnumbered(7)));

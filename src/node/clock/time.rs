@@ -75,8 +75,8 @@ struct Steering {
     /// Until then, the clock is set at once.
     starting_until: Duration,
     steered: Duration,
-    /// Since when this node can compare its clock.
-    tells_since: Duration,
+    /// When this node has started.
+    started: Duration,
     /// The offset with which this node has begun. While all nodes start, they take the median of these, which do not
     /// change when a node is set: otherwise each would follow what the others have just left.
     begin: i64,
@@ -112,7 +112,7 @@ impl NodeTime {
         let steering = Steering {
             starting_until: now + STARTING,
             steered: now,
-            tells_since: now,
+            started: now,
             begin,
             has_met_others: false,
             median_since: None,
@@ -161,7 +161,7 @@ impl NodeTime {
     /// Whether this clock was compared with those of others, or they have not told theirs for a while.
     pub(crate) fn is_compared(&self) -> bool {
         let steering = self.steering.lock();
-        steering.has_met_others || self.clock.elapsed().saturating_sub(steering.tells_since) >= ALONE_AFTER
+        steering.has_met_others || self.clock.elapsed().saturating_sub(steering.started) >= ALONE_AFTER
     }
 
     /// Notes the clocks of another node.
@@ -205,15 +205,6 @@ impl NodeTime {
         let time_ms = if is_settled { self.now_ms() } else { (millis(now) + steering.begin).max(0).cast_unsigned() };
         let clocks = [time_ms, self.clock.wall_ms()];
         clocks.iter().flat_map(|ms| ms.to_be_bytes()).chain([u8::from(is_settled)]).collect()
-    }
-
-    /// Sets the clock to the wall clock, as the first release does. To be called while nodes do not tell their clocks.
-    pub(crate) fn follow_wall_clock(&self) {
-        let mut steering = self.steering.lock();
-        steering.tells_since = self.clock.elapsed();
-        steering.begin = signed(self.clock.wall_ms()) - millis(steering.tells_since);
-        self.offset_ms.store(steering.begin, Ordering::Relaxed);
-        self.is_checked.store(true, Ordering::Release);
     }
 
     /// Moves the clock, in a cluster with this many nodes. To be called with every ping.
@@ -263,7 +254,7 @@ impl NodeTime {
         if !planted(Bug::StampBeforeClockCheck) {
             self.hlc.forget_future(self.now_ms());
         }
-        let (clocks, has_waited) = (steering.others.len() + 1, now.saturating_sub(steering.tells_since) >= ALONE_AFTER);
+        let (clocks, has_waited) = (steering.others.len() + 1, now.saturating_sub(steering.started) >= ALONE_AFTER);
         if steering.has_met_others || is_median || clocks > nodes / 2 || clocks > 1 && has_waited {
             self.is_checked.store(true, Ordering::Release);
         }
@@ -392,20 +383,14 @@ mod tests {
     #[test]
     fn a_stamp_of_a_wrong_clock_does_not_outlast_its_correction() {
         let right = 100 * HOUR_MS;
-        // At the first feature level, a node stamps by its own wall clock.
-        for was_at_first_level in [false, true] {
-            let (clock, time) = start(right + 24 * HOUR_MS);
-            clock.0.lock().1 += 60_000;
-            time.steer(3);
-            assert!(!time.is_checked(), "it has heard nobody");
-            if was_at_first_level {
-                time.follow_wall_clock();
-            }
-            assert!(time.stamp() >= version_at(right + 24 * HOUR_MS));
-            time.heard(NodeId(2), (right, right), true);
-            time.steer(3);
-            assert_eq!((time.is_checked(), time.stamp()), (true, version_at(right)));
-        }
+        let (clock, time) = start(right + 24 * HOUR_MS);
+        clock.0.lock().1 += 60_000;
+        time.steer(3);
+        assert!(!time.is_checked(), "it has heard nobody");
+        assert!(time.stamp() >= version_at(right + 24 * HOUR_MS));
+        time.heard(NodeId(2), (right, right), true);
+        time.steer(3);
+        assert_eq!((time.is_checked(), time.stamp()), (true, version_at(right)));
     }
 
     #[test]
@@ -496,8 +481,6 @@ mod tests {
     #[test]
     fn a_node_that_hears_no_clocks_relies_on_its_own_after_a_while() {
         let (clock, time) = start(100 * HOUR_MS);
-        clock.0.lock().1 += 2_000;
-        time.follow_wall_clock();
         clock.0.lock().1 += 4_999;
         time.steer(3);
         assert!(!time.is_compared());

@@ -92,7 +92,7 @@ impl Incidents {
     }
 
     /// Lists a repair for the runs of `meridian cluster verify`.
-    pub(crate) fn remember(&mut self, incident: Incident) {
+    fn remember(&mut self, incident: Incident) {
         if self.repaired.len() == REPAIRED_MAX {
             self.repaired.pop_front();
         }

@@ -5,14 +5,10 @@ pub(crate) mod runs;
 pub(crate) mod stopped;
 
 use crate::config::VerifySettings;
-use futures_util::future::BoxFuture;
-use meridian_base::key::{NodeId, PartitionId, Replica};
+use meridian_base::key::{PartitionId, Replica};
 use parking_lot::Mutex;
-use std::{collections::BTreeMap, sync::OnceLock};
+use std::collections::BTreeMap;
 use tokio::{sync::Notify, time::Instant};
-
-/// Asks a node of a release before 0.6 for the applied index and the digest of each replica. Such a node tells these only by gRPC.
-pub type AskOlderNode = Box<dyn Fn(NodeId) -> BoxFuture<'static, BTreeMap<PartitionId, (u64, u64)>> + Send + Sync>;
 
 /// The state of the checks and repairs of one node. No two of its locks are held together.
 #[derive(Default)]
@@ -27,7 +23,6 @@ pub(crate) struct Damage {
     pub(crate) differences: Mutex<BTreeMap<PartitionId, Vec<Replica>>>,
     /// The replicas that keep a trail of digests, each with the time of the last question about it.
     pub(crate) trails: Mutex<BTreeMap<PartitionId, Instant>>,
-    pub(crate) ask_older: OnceLock<AskOlderNode>,
     /// These wake the two checks for a run of `meridian cluster verify`.
     pub(crate) scrub_now: Notify,
     pub(crate) compare_now: Notify,

@@ -4,11 +4,10 @@
 //! strictly better rank. Lag is no part of the rank, because it changes all the time.
 //!
 //! Invariant: while the facts stay the same, a leadership never returns to a node that it has left. Each leader judges
-//! from its own view, so three more rules are needed for that:
+//! from its own view, so two more rules are needed for that:
 //! * A leader that does not hear a voter cannot count the links that others miss. So only a voter that hears all live
 //!   voters gets a leadership because of a link or a preference.
 //! * A voter that is being removed must hand over, whatever its rank. So only a leader that stops chooses it.
-//! * A drained node of release 0.5 hands over even to a full one. So only a leader that stops or hangs chooses it.
 
 use meridian_base::key::{NodeId, Replica, ReplicaId};
 use meridian_raft::LAG_MAX;
@@ -76,8 +75,6 @@ pub(super) struct Voter {
     pub(super) is_preferred: bool,
     pub(super) is_being_removed: bool,
     pub(super) has_slow_syncs: bool,
-    /// Whether it runs release 0.5 or an older one.
-    pub(super) has_old_rules: bool,
     /// The number of entries that it lacks.
     pub(super) lag: u64,
 }
@@ -148,9 +145,7 @@ impl Voters {
         let keeps_it = match reason {
             Reason::Stop => true,
             _ if voter.is_being_removed => false,
-            Reason::HungDisk => true,
-            _ if voter.has_old_rules && voter.is_drained => false,
-            Reason::FullDisk | Reason::Drain => true,
+            Reason::HungDisk | Reason::FullDisk | Reason::Drain => true,
             Reason::MissingLink => voter.unheard.is_some() && hears_all(),
             _ => hears_all(),
         };
@@ -211,7 +206,6 @@ mod tests {
             voter.zone = word.matches('z').count();
             voter.is_being_removed = word.contains('r');
             voter.has_slow_syncs = word.contains('s');
-            voter.has_old_rules = word.contains('o');
             voter.lag += LAG_MAX * u64::from(word.contains('l'));
         }
         voters.successor(|_| true).map(|next| (next.to.node.0, next.reason))
@@ -239,8 +233,7 @@ mod tests {
             (1, "D l D", Some((2, Drain))),
             (1, "D r D", None),
             (1, "S r H", Some((2, Stop))),
-            (1, "F Do F", None),
-            (1, "H Do F", Some((2, HungDisk))),
+            (1, "H D F", Some((2, HungDisk))),
         ] {
             assert_eq!(choice(leader, words, &[]), expected, "n{leader} leads {words}");
         }
@@ -311,29 +304,5 @@ mod tests {
             }
         }
         assert!(hand_overs > 1_000_000, "{hand_overs}");
-    }
-
-    /// Whether a leader of release 0.5 may choose a voter, while all links work and it does not stop.
-    fn old_rules_choose(leader: &Voter, voter: &Voter) -> bool {
-        let is_fit = !voter.is_drained && !voter.is_full && !voter.is_far;
-        let is_wanted = leader.is_hung || voter.is_preferred || voter.zone < leader.zone;
-        let is_relief = leader.is_drained && !voter.is_drained || leader.is_full && !voter.is_full;
-        !voter.is_hung && (is_relief || is_fit && is_wanted)
-    }
-
-    #[test]
-    fn a_node_of_release_0_5_hands_nothing_back() {
-        for (new, old) in [(0, 1), (1, 0), (0, 2), (2, 0), (1, 2), (2, 1)] {
-            let mut voters = view(new as u64 + 1, 3, &[]);
-            voters.all[old].has_old_rules = true;
-            for (troubles, zones) in (0..1 << 15).flat_map(|troubles| ZONES.map(|zones| (troubles, zones))) {
-                set_troubles(&mut voters, troubles);
-                voters.all.iter_mut().zip(zones).for_each(|(one, zone)| one.zone = zone);
-                // A stop ends within seconds.
-                if !voters.all[new].is_stopping && !voters.all[old].is_stopping && may_choose(&voters, old) {
-                    assert!(!old_rules_choose(&voters.all[old], &voters.all[new]), "{:#?}", voters.all);
-                }
-            }
-        }
     }
 }

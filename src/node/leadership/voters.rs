@@ -79,7 +79,6 @@ fn of_node(node: &Node, map: &Map, id: NodeId) -> Voter {
             is_hung: told.hung_since_ms.is_some(),
             is_far: told.far_quorum_ms.is_some(),
             has_slow_syncs: told.has_slow_syncs,
-            has_old_rules: told.is_stopping.is_none(),
             ..Voter::default()
         }
     };
@@ -88,9 +87,6 @@ fn of_node(node: &Node, map: &Map, id: NodeId) -> Voter {
         let own = node.conditions.told_here(from_condition);
         return Voter { is_stopping: node.hands_over(), is_full: node.admission.is_disk_full(), is_drained, ..own };
     }
-    let told = node
-        .conditions
-        .told_by(id, from_condition)
-        .unwrap_or_else(|| Voter { has_old_rules: true, ..Voter::default() });
+    let told = node.conditions.told_by(id, from_condition).unwrap_or_default();
     Voter { is_full: node.liveness.full(id) == Some(Full::Disk), is_drained, ..told }
 }

@@ -11,7 +11,6 @@ use bytes::{Bytes, BytesMut};
 use futures_util::future::BoxFuture;
 use lock_waits::LockWaits;
 use meridian_base::{
-    feature::{ClusterLevel, Level},
     key::{PartitionId, Span},
     plant::{Bug, planted},
 };
@@ -71,8 +70,6 @@ pub struct NewChildren {
     bounds_changed: Arc<Notify>,
     /// Notified when a row was written that ends before all others of its partition.
     rows_end_sooner: Arc<Notify>,
-    /// Decides in which format partitions write their snapshots.
-    feature_level: ClusterLevel,
     /// Set when a snapshot has met rows that have changed in memory.
     pub(super) has_bad_rows: AtomicBool,
 }
@@ -93,7 +90,7 @@ pub(super) struct NewChild {
 impl NewChildren {
     /// None yet.
     #[must_use]
-    pub fn new(added: Arc<Notify>, bounds_changed: Arc<Notify>, feature_level: ClusterLevel) -> Arc<Self> {
+    pub fn new(added: Arc<Notify>, bounds_changed: Arc<Notify>) -> Arc<Self> {
         let (waiting, rows_end_sooner) = Default::default();
         Arc::new(Self {
             waiting,
@@ -101,14 +98,8 @@ impl NewChildren {
             added,
             bounds_changed,
             rows_end_sooner,
-            feature_level,
             has_bad_rows: AtomicBool::new(false),
         })
-    }
-
-    /// A list of its own, for the replay of a log whose children the node does not open.
-    pub(super) fn detached(&self) -> Arc<Self> {
-        Self::new(Arc::default(), Arc::default(), self.feature_level.clone())
     }
 
     /// Notified when a row was written that ends before all others of its partition.
@@ -403,11 +394,7 @@ impl Machine for PartitionMachine {
     }
 
     fn freeze(&mut self) {
-        if self.new_children.feature_level.is_at_least(Level::THIRD) {
-            self.store.freeze_with_history();
-        } else {
-            self.store.freeze();
-        }
+        self.store.freeze_with_history();
     }
 
     fn freeze_next(&mut self, bytes_max: usize) -> Option<Bytes> {
@@ -569,7 +556,7 @@ mod tests {
 
     #[test]
     fn a_watcher_that_looks_while_a_snapshot_is_installed_skips_none_of_its_changes() {
-        let new_children = NewChildren::new(Arc::default(), Arc::default(), ClusterLevel::default());
+        let new_children = Arc::<NewChildren>::default();
         let (layout, limits) = (Layout::Ordered, kv::SessionLimits::default());
         let old =
             PartitionMachine::new(kv::Store::new(kv::StoreConfig { layout, span: Span::all(), limits }), new_children);
@@ -584,7 +571,7 @@ mod tests {
 
     #[test]
     fn a_long_deletion_and_many_expiries_are_not_applied_as_short() {
-        let new_children = NewChildren::new(Arc::default(), Arc::default(), ClusterLevel::default());
+        let new_children = Arc::<NewChildren>::default();
         let config =
             kv::StoreConfig { layout: Layout::Ordered, span: Span::all(), limits: kv::SessionLimits::default() };
         let mut machine = PartitionMachine::new(kv::Store::new(config), new_children);
@@ -615,7 +602,7 @@ mod tests {
 
     #[test]
     fn a_partition_takes_no_snapshot_before_its_child_is_durable() {
-        let new_children = NewChildren::new(Arc::default(), Arc::default(), ClusterLevel::default());
+        let new_children = Arc::<NewChildren>::default();
         let (layout, limits) = (Layout::Ordered, kv::SessionLimits::default());
         let store = kv::Store::new(kv::StoreConfig { layout, span: Span::all(), limits });
         let mut machine = PartitionMachine::new(store, Arc::clone(&new_children));

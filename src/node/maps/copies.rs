@@ -28,7 +28,7 @@ const ASK_PAUSE_MIN: Duration = Duration::from_millis(4);
 const ASK_PAUSE_MAX: Duration = Duration::from_millis(100);
 /// Time after which a node that still lacks the map is offered it, and is offered it again.
 const OFFER_EVERY: Duration = Duration::from_millis(500);
-/// Other nodes that offer the map to one node at the same time. One that runs an older release never answers.
+/// Other nodes that offer the map to one node at the same time. Not each of them may reach it.
 const RELAYS_MAX: usize = 3;
 /// Most time for the driver's leader to tell its version.
 const DRIVER_VERSION_MAX: Duration = Duration::from_millis(1_500);

@@ -9,7 +9,7 @@ use super::{
 };
 use crate::Node;
 use bytes::Bytes;
-use meridian_base::{feature::Level, key::NodeId};
+use meridian_base::key::NodeId;
 use meridian_env as env;
 use meridian_transport::{
     Kind,
@@ -52,10 +52,6 @@ pub(super) async fn offer(node: &Node, id: NodeId, version: u64) -> Option<Versi
 
 /// Lets the node `relay` call [`offer`].
 pub(super) async fn offer_through(node: &Node, relay: NodeId, id: NodeId, version: u64) -> Option<Versions> {
-    // The first release closes a connection with a kind of frame that it does not know.
-    if !node.feature_level().is_at_least(Level::SECOND) {
-        return None;
-    }
     let body = Relay { node: id.0, version }.encode_to_vec().into();
     Versions::decode(node.endpoint.call(relay, Kind::MapRelay, body, RELAY_DEADLINE).await.ok()?)
 }

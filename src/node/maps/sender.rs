@@ -7,7 +7,7 @@ use super::{versions::Versions, with_whole};
 use crate::{Node, machines::DriverMachine};
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
-use meridian_base::{feature::Level, key::NodeId};
+use meridian_base::key::NodeId;
 use meridian_placement::{Map, MapDelta};
 use meridian_raft::Group;
 use meridian_transport::Kind;
@@ -162,8 +162,7 @@ pub(super) fn probe(map: &Map) -> Bytes {
 /// Sends a change of the map to a node. Returns the versions that the node has by then.
 pub(super) async fn send(node: &Node, to: NodeId, change: Bytes) -> Option<Versions> {
     let is_long = change.len() > SHORT_BYTES_MAX;
-    let kind =
-        if is_long && node.feature_level().is_at_least(Level::FOURTH) { Kind::LongMapChange } else { Kind::MapChange };
+    let kind = if is_long { Kind::LongMapChange } else { Kind::MapChange };
     let answer =
         node.endpoint.call_while_moving(to, kind, change, if is_long { LONG_DEADLINE } else { DEADLINE }).await.ok()?;
     Versions::decode(answer)

@@ -26,7 +26,6 @@ impl Versions {
         Self { of_driver: of_driver.unwrap_or(0), ..Self::of(node) }
     }
 
-    /// Releases before 0.6 write and read only the first number.
     pub(crate) fn encode(self) -> Bytes {
         let mut out = BytesMut::new();
         for version in [self.saved, self.used, self.of_driver] {
@@ -37,8 +36,8 @@ impl Versions {
 
     pub(super) fn decode(mut answer: Bytes) -> Option<Self> {
         let saved = answer.try_get_u64().ok()?;
-        let used = answer.try_get_u64().unwrap_or(saved);
-        let of_driver = answer.try_get_u64().unwrap_or(0);
+        let used = answer.try_get_u64().ok()?;
+        let of_driver = answer.try_get_u64().ok()?;
         Some(Self { saved, used, of_driver })
     }
 }
@@ -48,12 +47,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_answer_begins_with_the_saved_version_which_is_all_that_older_releases_tell() {
+    fn an_answer_has_three_versions() {
         let versions = Versions { saved: 5, used: 6, of_driver: 7 };
         let answer = versions.encode();
-        assert_eq!(answer[..8], 5_u64.to_be_bytes());
+        assert_eq!(answer, [5_u64, 6, 7].map(u64::to_be_bytes).concat());
         assert_eq!(Versions::decode(answer.clone()), Some(versions));
-        assert_eq!(Versions::decode(answer.slice(..8)), Some(Versions { saved: 5, used: 5, of_driver: 0 }));
+        assert_eq!(Versions::decode(answer.slice(..8)), None);
         assert_eq!(Versions::decode(Bytes::new()), None);
     }
 }

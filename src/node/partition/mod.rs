@@ -44,7 +44,6 @@ pub use gauges::Gauges;
 use lock_queues::LockQueues;
 use meridian_base::{
     error::{Error, ErrorKind, Hint, Outcome},
-    feature::{ClusterLevel, Level},
     key::{PartitionId, Version},
 };
 use meridian_kv as kv;
@@ -142,15 +141,9 @@ pub(super) struct PartitionContext {
     pub(super) liveness: Liveness,
     pub(super) admission: Arc<Admission>,
     pub(super) proposer: Arc<Proposer>,
-    pub(super) feature_level: ClusterLevel,
 }
 
 impl PartitionContext {
-    /// Encodes a command with this quota, if all nodes can read that.
-    fn encode(&self, command: &kv::Command, quota: kv::UpkeepQuota) -> Bytes {
-        command.encode_with(self.feature_level.is_at_least(Level::UPKEEP_QUOTAS).then_some(quota))
-    }
-
     /// A group with one voter may have no other node to hear. It relies on its own clock after some seconds.
     fn may_stamp(&self, group: &Group<PartitionMachine>) -> bool {
         self.time.is_checked() || self.time.is_compared() && group.status().voters.len() == 1
@@ -230,7 +223,7 @@ impl Partition {
     /// An entry without writes, which removes one quota of the rows that have expired. Call it only if [`Self::may_stamp`].
     pub(super) fn empty_entry(&self) -> Bytes {
         let command = kv::Command { stamp: self.context.time.stamp(), writes: Vec::new() };
-        self.context.encode(&command, kv::UpkeepQuota::STEP)
+        command.encode_with(Some(kv::UpkeepQuota::STEP))
     }
 
     /// Says whether empty entries work off a backlog of expired rows. Entries with writes then remove only their own share.

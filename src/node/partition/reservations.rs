@@ -7,7 +7,7 @@
 //! turn is twice as long as its last run. The time of a turn runs from the answer to its read, which may wait for a lock first.
 //!
 //! A reservation is only advice. It is not in the log, it refuses no write, and the checks at the commit still decide. So
-//! a new leader, a split or an older node only cost another run.
+//! a new leader or a split only costs another run.
 //!
 //! Invariants:
 //! * a turn ends when the row is written, when its owner releases it, and after twice [`TURN_MAX`] at the latest;

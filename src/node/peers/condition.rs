@@ -1,8 +1,8 @@
 //! The condition of a node, as it tells the others with every ping.
 //!
 //! The condition follows the clocks in a message of [`Kind::Clock`](meridian_transport::Kind::Clock). It is a protobuf
-//! message, so later releases may add fields. Never change the number or the type of a field. Release 0.2 sends only the
-//! clocks, and ignores what follows them. The fields from 10 to 19 belong to `quotas`.
+//! message, so later releases may add fields. Never change the number or the type of a field. The fields
+//! from 10 to 19 belong to `quotas`.
 
 use crate::limits::memory_use::MemoryUse;
 use meridian_base::key::{NodeId, PartitionId};
@@ -75,7 +75,7 @@ pub(crate) struct Condition {
     /// Groups whose leadership it loses again and again.
     #[prost(uint64, repeated, tag = "25")]
     pub(crate) unsteady: Vec<u64>,
-    /// Whether it is about to stop. Releases before 0.6 do not tell.
+    /// Whether it is about to stop. Always set: 0.8 hands over by other rules to a node that leaves it out.
     #[prost(bool, optional, tag = "26")]
     pub(crate) is_stopping: Option<bool>,
     /// Whether its syncs are too slow for a hand-over that can wait. Unlike `slow_sync_ms`, this follows each sync.

@@ -133,20 +133,13 @@ impl Conditions {
         self.others.lock().retain(|node, _| !is_forgotten(*node));
     }
 
-    /// Takes the condition of another node. An older release tells none.
+    /// Takes the condition of another node.
     pub(crate) fn receive(&self, from: NodeId, told: &[u8]) {
         self.starts.forget(from);
-        let told = (!told.is_empty()).then(|| Condition::decode(told));
-        let mut others = self.others.lock();
-        match told {
-            Some(Ok(condition)) => {
-                others.insert(from, (Instant::now(), condition));
-            }
-            Some(Err(error)) => {
+        match Condition::decode(told) {
+            Ok(condition) => drop(self.others.lock().insert(from, (Instant::now(), condition))),
+            Err(error) => {
                 tracing::error!(%from, %error, "the status message of a node cannot be decoded; it is ignored")
-            }
-            None => {
-                others.remove(&from);
             }
         }
     }
@@ -252,8 +245,6 @@ mod tests {
         assert_eq!(there.of(NodeId(1), false), NodeFacts::default());
         there.receive(NodeId(1), b"\xff");
         assert_eq!(there.of(NodeId(1), true), known, "damaged bytes change nothing");
-        there.receive(NodeId(1), b"");
-        assert_eq!(there.of(NodeId(1), true), NodeFacts::default(), "it went back to an older release");
     }
 
     #[tokio::test(start_paused = true)]

@@ -84,16 +84,16 @@ mod tests {
 
     #[test]
     fn the_cluster_can_have_the_highest_level_that_all_nodes_know() {
-        let now = Level::from_number(2);
+        let now = Level::from_number(9);
         for (known, possible, behind) in [
-            (&[Some(3), Some(3)][..], 3, &[][..]),
-            (&[Some(4), Some(3)], 3, &[2]),
-            (&[Some(3), Some(2), None], 2, &[2, 3]),
-            (&[Some(3), None], 2, &[2]),
+            (&[Some(10), Some(10)][..], 10, &[][..]),
+            (&[Some(11), Some(10)], 10, &[2]),
+            (&[Some(10), Some(9), None], 9, &[2, 3]),
+            (&[Some(10), None], 9, &[2]),
             // Nobody knows more than the cluster has, so it does not matter who is missing.
-            (&[Some(2), None], 2, &[]),
-            (&[Some(1), Some(2)], 2, &[]),
-            (&[], 2, &[]),
+            (&[Some(9), None], 9, &[]),
+            (&[Some(8), Some(9)], 9, &[]),
+            (&[], 9, &[]),
         ] {
             let levels = levels(known);
             let found: Vec<u64> = levels.behind(now).iter().map(|(node, _)| node.0).collect();
@@ -103,9 +103,12 @@ mod tests {
 
     #[test]
     fn a_refusal_names_older_nodes_and_those_out_of_contact() {
-        let levels = levels(&[Some(2), Some(1), None, Some(1)]);
-        assert_eq!(levels.require(Level::FIRST).unwrap_err().metadata, [("out_of_contact".into(), "n3".to_owned())]);
-        let refused = levels.require(Level::SECOND).unwrap_err();
+        let levels = levels(&[Some(9), Some(8), None, Some(8)]);
+        assert_eq!(
+            levels.require(Level::from_number(8)).unwrap_err().metadata,
+            [("out_of_contact".into(), "n3".to_owned())]
+        );
+        let refused = levels.require(Level::from_number(9)).unwrap_err();
         assert_eq!((refused.kind(), refused.outcome), (ErrorKind::VersionMismatch, Some(Outcome::NotApplied)));
         let facts = [("older".into(), "n2, n4".to_owned()), ("out_of_contact".into(), "n3".to_owned())];
         assert_eq!(refused.metadata, facts);

@@ -48,10 +48,9 @@ const PAUSED_AFTER: Duration = PING_EVERY.saturating_mul(2);
 /// A node that has just started may need this long until it has heard from all others.
 const CONNECTING: Duration = Duration::from_secs(3);
 
-/// Body of a ping from a node whose memory or disk is full.
+/// Body of a ping from a node whose memory is full. A node of 0.8 also sends it after each [`DISK_FULL`].
 const FULL: &[u8] = &[1];
-/// Body of a ping that comes right before that one if it is the disk. Older releases take it for an empty one, and then
-/// learn from the second ping that they must refuse writes.
+/// Body of a ping from a node whose disk is full.
 const DISK_FULL: &[u8] = &[2];
 
 /// A node that a request has needed is watched for this long.
@@ -357,13 +356,14 @@ impl Liveness {
     /// Pings `nodes` once. `full` says what is full on this node. Must be called every `PING_EVERY`.
     pub fn ping(&self, nodes: impl IntoIterator<Item = NodeId>, full: Option<Full>) {
         self.own_pings.lock().record();
-        let body = Bytes::from_static(if full.is_some() { FULL } else { &[] });
+        let body = Bytes::from_static(match full {
+            Some(Full::Memory) => FULL,
+            Some(Full::Disk) => DISK_FULL,
+            None => &[],
+        });
         for node in nodes {
             if node != self.endpoint.me() {
                 // If the ping is lost, the other node notices the silence.
-                if full == Some(Full::Disk) {
-                    let _lost = self.endpoint.cast(node, Kind::Ping, Bytes::from_static(DISK_FULL));
-                }
                 let _lost = self.endpoint.cast(node, Kind::Ping, body.clone());
             }
         }

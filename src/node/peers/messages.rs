@@ -1,4 +1,4 @@
-//! What the nodes of a large cluster tell each other, from feature level 4 on. These are protobuf messages, so later
+//! What the nodes of a large cluster tell each other. These are protobuf messages, so later
 //! releases may add fields. Never change the number or the type of a field.
 
 use super::condition::Condition;

@@ -6,7 +6,12 @@
 //! A donor runs, or the node has [kept](super::last_copies) its files. The list of the kept ones is a value of the node's log, in JSON.
 
 use super::sources::Offer;
-use crate::{Node, Partition, damage::stopped::FILES_UNUSABLE, machines::PartitionMachine, replicas::Replicas};
+use crate::{
+    Node, Partition,
+    damage::stopped::FILES_UNUSABLE,
+    machines::{NewChildren, PartitionMachine},
+    replicas::Replicas,
+};
 use bytes::Bytes;
 use meridian_base::{
     error::Error,
@@ -299,7 +304,7 @@ pub(super) async fn complete(
 async fn read(replicas: &Replicas, donor: &Donor, position: &[u8], config: &kv::StoreConfig) -> io::Result<kv::Store> {
     let (id, replica) = donor.key();
     let found = replicas.raft.recover(id, replica)?;
-    let made = replicas.new_children.detached();
+    let made = Arc::<NewChildren>::default();
     let store = donor.first_state(config.clone());
     let machine = PartitionMachine::new(store, Arc::clone(&made));
     let raft::Storage { engine, snapshots } = &replicas.raft.storage;

@@ -9,7 +9,7 @@ use super::{
 };
 use crate::{Node, health};
 use futures_util::future::join_all;
-use meridian_base::{error::Error, feature::Level, key::NodeId};
+use meridian_base::{error::Error, key::NodeId};
 use meridian_placement::{Map, Partition, Refusal, recovery::Survivor};
 
 /// Finds the newest rows of a partition. With `from`, only that node counts.
@@ -23,10 +23,6 @@ pub(super) async fn find(
     chosen: Option<&Survivor>,
     from: Option<NodeId>,
 ) -> Result<Sources, Error> {
-    if !node.feature_level().is_at_least(Level::OLD_COPIES) {
-        return Ok(Sources::default());
-    }
-
     let present = map.nodes().values().filter(|other| other.standing.is_present()).map(|other| other.id);
     let asked = present.filter(|other| from.is_none_or(|from| from == *other));
     let holdings = join_all(asked.map(async |other| (other, ask(node, other, partition).await))).await;

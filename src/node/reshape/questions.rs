@@ -1,7 +1,7 @@
 //! Asks a node what it has of a partition, and answers such questions. Neither changes anything.
 //!
-//! A question ([`Kind::Survey`]) is the id of the partition (u64). [`OTHER_OWNER`] can follow, which releases before 0.8 ignore.
-//! From feature level 8 on, so can [`OLD_COPIES`] and a [`Wanted`]. The answer is then a [`Holding`].
+//! A question ([`Kind::Survey`]) is the id of the partition (u64). [`OTHER_OWNER`] can follow, or [`OLD_COPIES`] and a
+//! [`Wanted`]. The answer to the latter is a [`Holding`].
 
 use super::{
     donors::{self, Donor},
@@ -200,7 +200,7 @@ pub(super) async fn ask(node: &Node, of: NodeId, question: Question) -> Option<S
     SurveyReply::decode(&call(node, of, body).await?).ok()
 }
 
-/// What a node has of the rows of a partition. `None` if it does not answer. Needs feature level 8.
+/// What a node has of the rows of a partition. `None` if it does not answer.
 pub(super) async fn ask_holding(node: &Node, of: NodeId, partition: &placement::Partition) -> Option<Holding> {
     let Span { start, end } = partition.span.clone();
     let wanted = Wanted { keyspace: partition.keyspace.0, start, end };

@@ -27,7 +27,7 @@ use super::{
 use crate::{
     Node,
     damage::stopped::reason_of,
-    machines::{NewChild, PartitionMachine},
+    machines::{NewChild, NewChildren, PartitionMachine},
 };
 use meridian_base::{
     error::{Error, ErrorKind, Outcome},
@@ -209,7 +209,7 @@ async fn read_rows(
     let replicas = &node.replicas;
     let found = replicas.recovered(id, from).unwrap_or_default();
     let raft::Storage { engine, snapshots } = &replicas.raft.storage;
-    let made = replicas.new_children.detached();
+    let made = Arc::<NewChildren>::default();
     let machine = PartitionMachine::new(kv::Store::new(config.clone()), Arc::clone(&made));
     let (machine, last) = raft::recover_machine(&**engine, snapshots, id, from, &found, machine).await?;
 

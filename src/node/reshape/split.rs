@@ -29,7 +29,6 @@ use futures_util::future::BoxFuture;
 use meridian_base::{
     effort,
     error::{Error, ErrorKind, Outcome},
-    feature::Level,
     key::{DRIVER, NodeId, PartitionId, position},
     points::{self, Point},
 };
@@ -80,7 +79,7 @@ pub enum SplitAt {
 }
 
 // A question for the split point ([`Kind::SplitPoint`]) is the partition's id (u64) and how to divide it (u8). The bytes of
-// [`SplitAt::MiddleIfLarger`] may follow (u64). Releases before 0.6 ignore them.
+// [`SplitAt::MiddleIfLarger`] may follow (u64).
 const BY_BYTES: u8 = 0;
 const BY_WORK: u8 = u8::MAX;
 
@@ -88,7 +87,7 @@ const BY_WORK: u8 = u8::MAX;
 // split, or the reason why not.
 const SPLIT_AT: u8 = 0;
 const SPLIT_USELESS: u8 = 1;
-/// Its epoch is 0. Releases before 0.6 take it for [`SPLIT_USELESS`].
+/// Its epoch is 0.
 const SPLIT_LATER: u8 = 2;
 
 /// Chooses the key at which to split a partition that this node leads, or says why a split would not help.
@@ -130,10 +129,6 @@ fn answer_by_bytes(here: &Partition) -> Bytes {
 }
 
 fn answer_by_work(node: &Node, here: &Partition) -> Bytes {
-    // A placement driver before release 0.6 knows no pressure, and leaves this check to the leader.
-    if !node.feature_level().is_at_least(Level::SIXTH) && node.conditions.told_here(|own| own.pressure.is_none()) {
-        return answer(SPLIT_LATER, 0, b"its leader is not overloaded");
-    }
     match middle_of_work(node, here) {
         (bounds, Ok(at)) => answer(SPLIT_AT, bounds, &at),
         (_, Err(why @ NoSplitPoint::Unknown)) => answer(SPLIT_LATER, 0, why.to_string().as_bytes()),

@@ -14,9 +14,7 @@ use meridian_base::{
 };
 use meridian_placement::{
     self as placement, Command, Map, MergeTask, Refusal,
-    recovery::{
-        BeginEmpty, Settled, SurveyReply, SurveyedReplica, Survivor, choose_survivor, is_all_lost, is_silent, stranded,
-    },
+    recovery::{Settled, SurveyReply, SurveyedReplica, Survivor, choose_survivor, is_all_lost, is_silent, stranded},
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -155,10 +153,6 @@ async fn choose(
             return Ok((RecoverySource::OldCopy(first.node), sources));
         }
         if from.is_none() {
-            let id = partition.id;
-            let what =
-                format!("no replica of {id} is left; start one of its nodes if you can, because beginning it empty");
-            node.feature_level().require(BeginEmpty::LEVEL, &what)?;
             return Ok((RecoverySource::Empty(host), sources));
         }
     }
@@ -242,11 +236,7 @@ fn node_for_empty(
 ) -> Option<NodeId> {
     let facts = health::node_facts(node, map);
     let unreadable = placement::diagnosis::View::new(map, &facts, &BTreeSet::new()).unreadable(partition);
-    // Below that level, the partition continues from an empty replica, and its keyspace is marked as incomplete.
-    let is_any_running = replies.values().any(|reply| reply.held.is_some());
-    if !is_all_lost(partition, replies, &unreadable)
-        || is_any_running && !node.feature_level().is_at_least(BeginEmpty::LEVEL)
-    {
+    if !is_all_lost(partition, replies, &unreadable) {
         return None;
     }
 

@@ -10,7 +10,6 @@ use crate::{
 };
 use meridian_base::{
     error::{Error, ErrorKind},
-    feature::ClusterLevel,
     key::{DRIVER, KeyspaceId, NodeId, PartitionId, ReplicaId, Span},
 };
 use meridian_kv as kv;
@@ -194,7 +193,7 @@ impl Directory {
             // The state from the split stands for the snapshot that the child has not written yet.
             found.purged.take_if(|(upto, _)| *upto == first.applied());
         }
-        let children = NewChildren::new(Arc::default(), Arc::default(), ClusterLevel::default());
+        let children = Arc::<NewChildren>::default();
         let config = kv::StoreConfig { layout: first.layout(), span: first.span().clone(), limits: Default::default() };
         let empty = || PartitionMachine::new(kv::Store::new(config), Arc::clone(&children));
         let read = self.replay((id, replica), PartitionMachine::new(first, Arc::clone(&children)), empty).await;

@@ -13,12 +13,11 @@ use crate::{
 };
 use meridian_base::{
     error::{Error, ErrorKind, Outcome},
-    feature::ClusterLevel,
     key::{DRIVER, NodeId, PartitionId, ReplicaId},
 };
 use meridian_kv as kv;
 use meridian_placement::{
-    Map, Partition, State,
+    Partition, State,
     state::{KeptPartition, Survival},
 };
 use meridian_raft::{self as raft, LogPosition, Machine, Storage};
@@ -79,9 +78,8 @@ fn highest_ids(storage: &Storage) -> io::Result<(PartitionId, ReplicaId)> {
 }
 
 async fn seed_all(storage: &Storage, state: State, pieces: Vec<Piece>, at: LogPosition) -> io::Result<()> {
-    let (map, level): (Map, _) = (state.map().clone(), ClusterLevel::default());
-    level.raise(map.feature_level());
-    let children = NewChildren::new(Arc::default(), Arc::default(), level);
+    let map = state.map().clone();
+    let children = Arc::<NewChildren>::default();
     for Piece { keyspace, store, .. } in pieces {
         let partition = map.locate(keyspace, &store.span().start).expect("the map was made of these pieces");
         seed(storage, partition, at, PartitionMachine::new(store, Arc::clone(&children))).await?;

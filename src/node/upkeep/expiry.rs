@@ -9,7 +9,7 @@
 
 use crate::{Node, Partition};
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
-use meridian_base::{effort, feature::Level, key::PartitionId};
+use meridian_base::{effort, key::PartitionId};
 use meridian_env as env;
 use parking_lot::Mutex;
 use std::{
@@ -68,15 +68,14 @@ pub(crate) async fn run(node: Weak<Node>) {
             if !left.is_zero() {
                 pause = left;
             } else if writing.lock().insert(partition.id) {
-                let has_quotas = this.feature_level().is_at_least(Level::UPKEEP_QUOTAS);
                 let pace = Arc::clone(&pace);
                 let writing = Arc::clone(&writing);
                 let sooner = Arc::clone(&sooner);
                 env::spawn(async move {
-                    if !write_stamp(&partition).await {
-                        tokio::time::sleep(RETRY_AFTER).await;
-                    } else if has_quotas {
+                    if write_stamp(&partition).await {
                         work_off_backlog(&partition, &pace).await;
+                    } else {
+                        tokio::time::sleep(RETRY_AFTER).await;
                     }
                     writing.lock().remove(&partition.id);
                     sooner.notify_one();

@@ -25,10 +25,7 @@ use crate::{
         liveness::PING_EVERY,
     },
 };
-use meridian_base::{
-    feature::Level,
-    key::{DRIVER, NodeId, VERSION_COUNTER_BITS},
-};
+use meridian_base::key::{DRIVER, NodeId, VERSION_COUNTER_BITS};
 use meridian_placement as placement;
 use meridian_raft::{Group, Machine};
 use meridian_telemetry as telemetry;
@@ -85,13 +82,9 @@ pub(crate) async fn run(node: Weak<Node>) {
         purger.look(&this, &map);
         pings::send(&this, &map, &measure_quotas(&this, &map, &census));
         news::post(&this, &map);
-        if this.feature_level().is_at_least(Level::SECOND) {
-            // Without a map, it does not know yet whether there are others.
-            if map.nodes().contains_key(&this.id()) {
-                this.time.steer(partners.nodes.len() + 1);
-            }
-        } else {
-            this.time.follow_wall_clock();
+        // Without a map, it does not know yet whether there are others.
+        if map.nodes().contains_key(&this.id()) {
+            this.time.steer(partners.nodes.len() + 1);
         }
         let listeners = this.listeners(&map).into_iter();
         let alive_now: BTreeSet<_> = listeners.filter(|id| this.liveness.is_alive(*id)).collect();
@@ -162,7 +155,7 @@ fn watch_others(node: &Node, map: &placement::Map, others: &BTreeSet<NodeId>, fo
     node.note_unreached(others);
     let ahead = partitions_ahead(node, census);
     let mut behind = followers.behind();
-    // So the planner and nodes of older releases, too, know that they cannot count on these replicas.
+    // So the planner knows that it cannot count on these replicas.
     for (id, _) in node.damage.stopped.all().into_keys() {
         behind.entry(id).or_default().insert(node.id());
     }

@@ -5,10 +5,7 @@
 
 use crate::{Node, Served, machines::DriverMachine};
 use bytes::Bytes;
-use meridian_base::{
-    feature::Level,
-    key::{DRIVER, NodeId, PartitionId},
-};
+use meridian_base::key::{DRIVER, NodeId, PartitionId};
 use meridian_placement::{
     Loads, PartitionLoad,
     decisions::{DecisionRecord, ExplainQuery, ExplainReply},
@@ -110,7 +107,6 @@ pub(crate) async fn run(node: Weak<Node>) {
 /// The loads of the partitions that this node leads, over the time `elapsed`. The counters of the other partitions
 /// start again, too, so that a new leader reports only its own time.
 fn measure(node: &Node, elapsed: Duration) -> Vec<(PartitionId, PartitionLoad)> {
-    let reports_answers = node.feature_level().is_at_least(Level::SIXTH);
     let mut loads = Vec::new();
     let mut served = Served::default();
     let mut all = node.figures.lock();
@@ -126,9 +122,8 @@ fn measure(node: &Node, elapsed: Duration) -> Vec<(PartitionId, PartitionLoad)> 
         served.add(partition.id, &rates);
         if figures.is_leader {
             let crate::Gauges { bytes, rows, session_bytes, .. } = partition.gauges();
-            let answer_bytes = if reports_answers { session_bytes } else { 0 };
             (figures.bytes, figures.rows) = (bytes, rows);
-            let load = PartitionLoad { bytes, rows, answer_bytes, ..rates };
+            let load = PartitionLoad { bytes, rows, answer_bytes: session_bytes, ..rates };
             loads.push((partition.id, load));
         }
         all.insert(partition.id, figures);

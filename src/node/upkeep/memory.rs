@@ -35,7 +35,7 @@ impl Node {
         self.admission.memory.uses()
     }
 
-    /// The same of any node. `None` if this one does not hear it, or if its release does not tell.
+    /// The same of any node. `None` if this one does not hear it.
     #[must_use]
     pub fn memory_use_of(&self, node: NodeId) -> Option<MemoryUse> {
         if node == self.id() {

@@ -6,7 +6,7 @@
 use super::news;
 use crate::{Node, limits::full::Full, peers::messages::Beat};
 use bytes::Bytes;
-use meridian_base::{feature::Level, key::NodeId};
+use meridian_base::key::NodeId;
 use meridian_placement::Map;
 use meridian_transport::{
     Kind,
@@ -22,7 +22,6 @@ use std::{
 #[derive(Default)]
 pub(super) struct Partners {
     map_version: u64,
-    node_count: usize,
     is_large: bool,
     pub(super) nodes: BTreeSet<NodeId>,
 }
@@ -30,21 +29,17 @@ pub(super) struct Partners {
 impl Partners {
     /// Brings them up to date with the map.
     pub(super) fn follow(&mut self, node: &Node, map: &Map) {
-        let is_new = std::mem::replace(&mut self.map_version, map.version()) != map.version();
-        if is_new {
-            self.node_count = map.node_count();
-        }
-        let is_large = self.node_count > node.scale.all_ping_all_max && node.feature_level().is_at_least(Level::FOURTH);
-        if std::mem::replace(&mut self.is_large, is_large) != is_large || is_new {
+        if std::mem::replace(&mut self.map_version, map.version()) != map.version() {
+            self.is_large = map.node_count() > node.scale.all_ping_all_max;
             let all = map.nodes().values().filter(|other| other.standing.is_present() && other.id != node.id());
-            self.nodes = if is_large {
+            self.nodes = if self.is_large {
                 map.partners_of(node.id(), node.scale.neighbours).into_iter().collect()
             } else {
                 all.map(|other| other.id).collect()
             };
         }
-        node.liveness.set_partners(&self.nodes, is_large);
-        node.is_large.store(is_large, Ordering::Release);
+        node.liveness.set_partners(&self.nodes, self.is_large);
+        node.is_large.store(self.is_large, Ordering::Release);
     }
 }
 
@@ -54,11 +49,9 @@ pub(super) fn send(node: &Node, map: &Map, quotas: &[u8]) {
     if !node.is_large() {
         let listeners = node.listeners(map);
         node.liveness.ping(listeners.iter().copied(), node.full());
-        if node.feature_level().is_at_least(Level::SECOND) {
-            let notice = Bytes::from([&*notice(), quotas].concat());
-            for to in listeners {
-                let _lost = node.endpoint.cast(to, Kind::Clock, notice.clone());
-            }
+        let notice = Bytes::from([&*notice(), quotas].concat());
+        for to in listeners {
+            let _lost = node.endpoint.cast(to, Kind::Clock, notice.clone());
         }
         return;
     }

@@ -3,14 +3,13 @@
 //! The client chooses an id for its run, and repeats one question until all nodes are done. A node begins its checks when it first
 //! sees that id. So the node that passes the question on remembers nothing, and any other can take its place.
 
-use super::digests::knows_checks;
 use crate::{
     damage::{incidents::Incident, stopped::Cause},
     parts::Node,
 };
 use bytes::Bytes;
 use futures_util::future::join_all;
-use meridian_base::key::{NodeId, PartitionId, Replica};
+use meridian_base::key::{NodeId, PartitionId};
 use meridian_transport::{
     Kind,
     endpoint::{Reply, Service},
@@ -77,20 +76,15 @@ pub async fn verify_cluster(node: &Node, run: u64, orders_repair: bool) -> Vec<(
 async fn ask(node: &Node, to: NodeId, question: Question) -> Verified {
     let without =
         |is_done: bool, why: &str| Verified { is_done, unchecked: vec![why.to_owned()], ..Verified::default() };
-    match knows_checks(node, to) {
-        _ if to == node.id() => answer(node, question),
-        _ if node.liveness.is_silent(to) => without(true, "it is out of contact"),
-        None => without(true, "there is no connection to it, and its release may be older than 0.6"),
-        Some(false) => without(true, "its release checks no files; the other nodes compare its rows"),
-        Some(true) => {
-            let answer =
-                node.endpoint.call(to, Kind::Verify, question.encode_to_vec().into(), PATIENCE_FOR_PROGRESS).await;
-            answer
-                .ok()
-                .and_then(|body| Verified::decode(body).ok())
-                .unwrap_or_else(|| without(false, "it does not answer"))
-        }
+    if to == node.id() {
+        return answer(node, question);
     }
+    if node.liveness.is_silent(to) {
+        return without(true, "it is out of contact");
+    }
+
+    let answer = node.endpoint.call(to, Kind::Verify, question.encode_to_vec().into(), PATIENCE_FOR_PROGRESS).await;
+    answer.ok().and_then(|body| Verified::decode(body).ok()).unwrap_or_else(|| without(false, "it does not answer"))
 }
 
 fn answer(node: &Node, question: Question) -> Verified {
@@ -120,22 +114,16 @@ fn answer(node: &Node, question: Question) -> Verified {
     let incidents = damage.incidents.lock();
     // It takes some seconds until a replica that fails to open counts as damaged.
     verified.is_done &= stopped.values().all(|one| one.cause != Cause::NotOpenYet && !incidents.open.is_empty());
-    let differences = differences.iter().filter_map(|(id, minority)| difference(node, *id, minority));
+    let disputes = differences.iter().filter(|(_, minority)| minority.is_empty()).map(|(id, _)| dispute(*id));
     let repaired = incidents.repaired.iter().filter(|(at, _)| *at >= run.began).map(|(_, incident)| incident.clone());
-    verified.incidents =
-        incidents.open.values().cloned().chain(differences).chain(repaired).take(INCIDENTS_MAX).collect();
+    verified.incidents = incidents.open.values().cloned().chain(disputes).chain(repaired).take(INCIDENTS_MAX).collect();
     verified
 }
 
-/// Describes a difference that no other node reports as its own damage.
-pub(super) fn difference(node: &Node, id: PartitionId, minority: &[Replica]) -> Option<Incident> {
-    let what = if minority.is_empty() {
-        format!("the replicas of {id} differ, and no majority agrees")
-    } else {
-        let older = minority.iter().find(|replica| knows_checks(node, replica.node) != Some(true))?;
-        format!("the state of {id} on {} differs from that of a majority", older.node)
-    };
-    Some(Incident { kind: "replica".to_owned(), what, is_repaired: false })
+/// Describes replicas that differ without a majority. If there is one, the others report their own damage.
+fn dispute(id: PartitionId) -> Incident {
+    let what = format!("the replicas of {id} differ, and no majority agrees");
+    Incident { kind: "replica".to_owned(), what, is_repaired: false }
 }
 
 /// Answers the node that a client has asked.

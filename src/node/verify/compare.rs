@@ -157,9 +157,7 @@ async fn compare<'a>(node: &Node, mut open: BTreeMap<PartitionId, Comparison<'a>
         if open.is_empty() {
             return ended;
         }
-        // Two older nodes make a majority only if they happen to tell the same index, which can take many rounds.
-        let is_disputed = open.values().any(|comparison| matches!(comparison.verdict(), Verdict::Disputed(_)));
-        sleep(if is_disputed { ROUND_PAUSE_MIN } else { pause }).await;
+        sleep(pause).await;
         pause = ROUND_PAUSE_MAX.min(2 * pause);
     }
 }

@@ -1,14 +1,11 @@
 //! Asks a node for the digests of its replicas, and answers that question.
 //!
 //! A replica tells its digest at its applied index, and keeps a trail of digests from then on. The next question names the indexes
-//! that the other replicas have told. A node before release 0.6 has no trail, so the newer ones meet it at its index.
+//! that the other replicas have told.
 
-use crate::{damage::AskOlderNode, parts::Node};
+use crate::parts::Node;
 use bytes::Bytes;
-use meridian_base::{
-    feature::Level,
-    key::{DRIVER, NodeId, PartitionId},
-};
+use meridian_base::key::{DRIVER, NodeId, PartitionId};
 use meridian_env as env;
 use meridian_transport::{
     Kind,
@@ -16,7 +13,7 @@ use meridian_transport::{
 };
 use prost::Message;
 use std::{collections::BTreeMap, sync::Weak, time::Duration};
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 
 /// How long a node has for its answer.
 const PATIENCE_FOR_DIGESTS: Duration = Duration::from_secs(3);
@@ -42,40 +39,14 @@ pub(super) struct OfReplica {
     pub(super) digests: BTreeMap<u64, u64>,
 }
 
-impl Node {
-    /// Says how to get the digests of nodes before release 0.6. Only the first call has an effect.
-    pub fn ask_older_nodes_by(&self, ask: AskOlderNode) {
-        self.damage.ask_older.get_or_init(|| ask);
-    }
-}
-
-/// Whether a node knows [`Kind::Digests`] and [`Kind::Verify`]. `None`: there is no connection that would tell.
-pub(super) fn knows_checks(node: &Node, other: NodeId) -> Option<bool> {
-    if other == node.id() || node.feature_level().is_at_least(Level::SIXTH) {
-        return Some(true);
-    }
-    Some(node.endpoint.transport().highest_level(other)? >= Level::SIXTH)
-}
-
 /// Asks any node, also this one. The answer leaves out the replicas that do not run.
-pub(super) async fn ask(node: &Node, to: NodeId, mut question: Digests) -> Option<Digests> {
+pub(super) async fn ask(node: &Node, to: NodeId, question: Digests) -> Option<Digests> {
     if to == node.id() {
         return Some(answer(node, question).await);
     }
-    if knows_checks(node, to)? {
-        let answer =
-            node.endpoint.call_while_moving(to, Kind::Digests, question.encode_to_vec().into(), PATIENCE_FOR_DIGESTS);
-        return Digests::decode(answer.await.ok()?).ok();
-    }
-    if question.groups.keys().all(|id| *id == DRIVER.0) {
-        return None;
-    }
-    let told = timeout(PATIENCE_FOR_DIGESTS, node.damage.ask_older.get()?(to)).await.ok()?;
-    question.groups.retain(|id, asked| {
-        asked.digests.extend(told.get(&PartitionId(*id)).copied());
-        !asked.digests.is_empty()
-    });
-    Some(question)
+    let answer =
+        node.endpoint.call_while_moving(to, Kind::Digests, question.encode_to_vec().into(), PATIENCE_FOR_DIGESTS);
+    Digests::decode(answer.await.ok()?).ok()
 }
 
 async fn answer(node: &Node, question: Digests) -> Digests {

@@ -5,7 +5,6 @@
 //! 3. When the map no longer has it, `follow_map` destroys it.
 //! 4. The planner gives the partition a new replica, on this node or on another.
 
-use super::{command::difference, digests::knows_checks};
 use crate::{
     damage::{
         incidents::Place,
@@ -89,22 +88,16 @@ impl Rebuilds {
             return self.kept.iter().for_each(|key| empty_in_place(node, *key));
         }
         let deadline = Instant::now() + REMOVALS_DEADLINE;
-        for (id, replica, command) in self.next_steps(node) {
+        for command in self.next_steps(node) {
             let answer = node.driver().execute(&command, deadline).await;
             tracing::info!(?command, ?answer, "a damaged replica is removed from its partition, and rebuilt");
-
-            // Its own node is too old to report that.
-            if let Some(incident) = difference(node, id, &[replica]).filter(|_| answer.is_ok()) {
-                node.damage.incidents.lock().remember(incident);
-            }
         }
     }
 
     /// Ends the incidents that are over, and returns the removals that are due.
-    fn next_steps(&self, node: &Node) -> Vec<(PartitionId, Replica, Command)> {
+    fn next_steps(&self, node: &Node) -> Vec<Command> {
         let damaged = damaged_replicas(node);
-        let mut leaving = of_older_nodes(node);
-        if damaged.is_empty() && leaving.is_empty() {
+        if damaged.is_empty() {
             return Vec::new();
         }
         let stopped = node.damage.stopped.all();
@@ -116,24 +109,14 @@ impl Rebuilds {
                 node.damage.incidents.lock().end(&Place::Replica(id, replica));
             }
         }
-        if node.damage.may_repair() {
-            leaving.extend(self.kept.iter().map(|(id, replica)| (*id, Replica { id: *replica, node: node.id() })));
+        if !node.damage.may_repair() {
+            return Vec::new();
         }
 
-        let removal = |(id, replica)| Some((id, replica, Command::Step(view.removal_of(map.partition(id)?, replica)?)));
-        leaving.into_iter().filter_map(removal).collect()
+        let removal =
+            |&(id, replica): &Key| view.removal_of(map.partition(id)?, Replica { id: replica, node: node.id() });
+        self.kept.iter().filter_map(removal).map(Command::Step).collect()
     }
-}
-
-/// The replicas on nodes before release 0.6 that differ from a majority, if an operator has ordered repairs. Such a node keeps no
-/// files aside, and the fault may as well be in the newer release.
-fn of_older_nodes(node: &Node) -> Vec<(PartitionId, Replica)> {
-    if !node.damage.runs.lock().is_repair_ordered() {
-        return Vec::new();
-    }
-    let differences = node.damage.differences.lock().clone();
-    let all = differences.into_iter().flat_map(|(id, minority)| minority.into_iter().map(move |replica| (id, replica)));
-    all.filter(|(_, replica)| knows_checks(node, replica.node) == Some(false)).collect()
 }
 
 fn has_room(node: &Node) -> bool {

@@ -22,10 +22,7 @@ use crate::{
 };
 use bytes::Bytes;
 use futures_util::{FutureExt as _, Stream, StreamExt as _};
-use meridian_base::{
-    feature::Level,
-    plant::{Bug, planted},
-};
+use meridian_base::plant::{Bug, planted};
 use meridian_transport::{
     Kind, LaneId,
     endpoint::{CALL_DEADLINE_MAX, Call, CallError},
@@ -116,7 +113,8 @@ impl<'a> Session<'a> {
         let asked_at = network.contact.now();
         // Before the message leaves: a reader that sees the entry on a follower finds it in the next read index.
         network.announced_commit.fetch_max(request.leader_commit.map_or(0, |at| at.index), Ordering::AcqRel);
-        let body = messages::encode_append(self.client.address(), self.next, request, self.lease_to_ask(asked_at));
+        let lease = if network.contact.is_lease_wanted(asked_at) { Lease::WantedWithLength } else { Lease::Waived };
+        let body = messages::encode_append(self.client.address(), self.next, request, lease);
         let bytes_before = self.sent_bytes;
         self.sent_bytes += body.len() as u64;
         let call = network.endpoint.begin_call(*node, Kind::RaftAppend, body, *heartbeat);
@@ -132,19 +130,6 @@ impl<'a> Session<'a> {
             at: Instant::now(),
             asked_at,
         })
-    }
-
-    /// Asks for a promise only if it can be counted. Nodes before release 0.6 cannot state its length.
-    fn lease_to_ask(&self, now: Duration) -> Lease {
-        let PeerClient { network, node, .. } = self.client;
-        let states_length = || network.endpoint.transport().highest_level(*node) >= Some(Level::SIXTH);
-        if network.contact.is_lease_wanted(now) && states_length() {
-            Lease::WantedWithLength
-        } else if network.endpoint.feature_level().is_at_least(Level::FIFTH) {
-            Lease::Waived
-        } else {
-            Lease::Wanted
-        }
     }
 
     /// A follower keeps unanswered entries in its memory, of which it probably has as much as this node.

@@ -32,10 +32,7 @@ use futures_util::{
     future::{Either, select},
     stream,
 };
-use meridian_base::{
-    feature::Level,
-    key::{NodeId, PartitionId, ReplicaId},
-};
+use meridian_base::key::{NodeId, PartitionId, ReplicaId};
 use meridian_transport::{
     Kind, LaneId,
     endpoint::{CallError, Endpoint},
@@ -184,10 +181,9 @@ pub(super) fn accepted(answer: Result<Bytes, CallError>) -> Result<RaftDecoder, 
 impl PeerClient {
     /// The place of the other replica in the quorum, and the times for it.
     fn pace(&self, now: Instant) -> (Place, Times) {
-        let Network { fast_quorum, pace, endpoint, .. } = &self.network;
+        let Network { fast_quorum, pace, .. } = &self.network;
         let place = fast_quorum.place(self.to);
-        let may_wait_long = place != Place::Changing && endpoint.feature_level().is_at_least(Level::FOURTH);
-        (place, if may_wait_long { pace.times(self.to, now) } else { Times::USUAL })
+        (place, if place == Place::Changing { Times::USUAL } else { pace.times(self.to, now) })
     }
 
     /// By how much an answer that `took` this long may be later than usual, before that counts as a fault of the voter.

@@ -111,8 +111,8 @@ pub(crate) struct Sequence {
 /// Whether the answer to an append request promises the leader a lease.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Lease {
-    /// The follower votes for no other replica during one lease. Below feature level 5, no request can waive this.
-    /// The leader does not count such a promise, because it does not know its length.
+    /// The follower votes for no other replica during one lease. Only a node of 0.8 asks for this, while its saved
+    /// map has an old feature level.
     Wanted,
     /// The same, and the answer states the length. The request ends with the byte [`LEASE_WITH_LENGTH`].
     WantedWithLength,
@@ -187,7 +187,7 @@ pub(crate) enum Appended {
     /// The log lacks the entry before those of the request.
     Conflict {
         /// Some positions of the follower's log, which end with its last one. Without them, the leader needs a round trip
-        /// for each step of a binary search. Empty below feature level 5.
+        /// for each step of a binary search.
         hint: Vec<LogId>,
     },
     HigherVote(Vote),
@@ -296,7 +296,7 @@ pub(crate) struct SnapshotPiece {
     pub offset: u64,
     /// Whether it is the last one.
     pub last: bool,
-    /// The size of the whole snapshot. Only an empty first piece says it, and only to nodes that know level 6.
+    /// The size of the whole snapshot. Only an empty first piece says it, and it may leave it out.
     pub snapshot_bytes: Option<u64>,
     /// Vote of the leader that sends the snapshot.
     pub vote: Vote,
@@ -412,7 +412,7 @@ pub(crate) fn decode_checks(body: Bytes) -> Result<Vec<(Address, Vote)>, DecodeE
 pub(crate) struct ReadIndexRequest {
     /// Whether the leader may trust its lease.
     pub lease: bool,
-    /// The follower's durable vote after the reads had arrived. From feature level 5 on.
+    /// The follower's durable vote after the reads had arrived.
     pub follows: Option<Vote>,
 }
 

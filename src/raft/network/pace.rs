@@ -9,8 +9,7 @@
 //! A node is busy while it leads many groups that all have writes. Each of them then writes too seldom for the usual times,
 //! and an entry would take four messages instead of little more than one.
 //!
-//! A follower that somebody reads or watches says so, and gets the usual times. So do learners, and all followers below
-//! feature level 4: older releases do not say it.
+//! A follower that somebody reads or watches says so, and gets the usual times. So do learners.
 //!
 //! Safety does not depend on this: it decides when messages are sent, not what they say.
 

@@ -20,7 +20,6 @@ use crate::{
     types::{Types, Vote},
 };
 use bytes::Bytes;
-use meridian_base::feature::Level;
 use meridian_log::snapshots::SnapshotHandle;
 use meridian_transport::{Kind, LaneId, endpoint::CallError};
 use openraft::{
@@ -30,7 +29,7 @@ use openraft::{
 use std::{collections::VecDeque, time::Duration};
 use tokio::time::{Instant, sleep};
 
-/// Bytes of one piece, in all releases.
+/// Bytes of one piece. The receiver takes a shorter first piece for the whole snapshot.
 pub(crate) const PIECE_BYTES: usize = 512 << 10;
 /// Pieces that may wait for an answer. The window of the link may allow fewer.
 const PIECES_IN_FLIGHT_MAX: usize = 16;
@@ -107,8 +106,7 @@ impl PeerClient {
 
     /// Asks whether the receiver takes a snapshot of this size now.
     async fn offer(&self, empty: &SnapshotPiece, bytes: u64) -> Result<(), RPCError<Types>> {
-        let reads_size = self.network.endpoint.transport().highest_level(self.node) >= Some(Level::SIXTH);
-        let offer = SnapshotPiece { snapshot_bytes: reads_size.then_some(bytes), ..empty.clone() };
+        let offer = SnapshotPiece { snapshot_bytes: Some(bytes), ..empty.clone() };
         let answer = self.send_piece(&offer).await.map_err(|error| Unreachable::new(&error))?;
         if has_status(&answer, Status::Busy) {
             sleep(PIECE_PAUSE).await;

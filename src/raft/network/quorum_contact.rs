@@ -4,7 +4,7 @@
 //! openraft keeps such times as well, but its clock stands still while the machine is suspended. A leader that has just
 //! resumed would trust a lease that ended long ago. The times here are those of [`Clock::elapsed`], which continues.
 //!
-//! From feature level 5 on, a leader asks its followers to promise a lease only while it has `lease` reads. Without that
+//! A leader asks its followers to promise a lease only while it has `lease` reads. Without that
 //! promise, they replace it at once when its process dies.
 //!
 //! Invariants:

@@ -143,8 +143,8 @@ impl Leader {
     pub(crate) fn trust_lease(&self) -> Option<LogId> {
         let metrics = self.network.fast_quorum.metrics()?;
         let has_promises = self.network.contact.use_lease(&metrics);
-        // The late successor of an earlier leader may get votes despite this lease: from nodes of 0.4, and if that leader had
-        // the same term. Its log is too old for that once a quorum has an entry of this leader.
+        // The late successor of an earlier leader may get votes despite this lease, if that leader had the same term.
+        // Its log is too old for that once a quorum has an entry of this leader.
         let vote = established_vote(&metrics)?;
         self.network.fast_quorum.all_voters(&metrics)?;
         drop(metrics);

@@ -29,7 +29,6 @@ use crate::{
 };
 use bytes::Bytes;
 use meridian_base::{
-    feature::Level,
     key::ReplicaId,
     plant::{Bug, planted},
 };
@@ -247,7 +246,7 @@ impl ReadIndexes {
     pub(crate) fn announce_reader(&self) {
         let (network, me) = (&self.leader.network, self.leader.me);
         let Some(leader) = self.leadership.borrow().leader.filter(|leader| *leader != me) else { return };
-        if network.endpoint.feature_level().is_at_least(Level::FOURTH) && network.pace.is_announcement_due(leader.id) {
+        if network.pace.is_announcement_due(leader.id) {
             let address = Address { group: network.group, from: me.id, to: leader.id };
             let body = messages::encode_read_index(address, ReadIndexRequest { lease: true, follows: None });
             // If it is lost, a later read sends another.
@@ -263,8 +262,7 @@ impl ReadIndexes {
             let leader = leadership.borrow().leader;
             let answer = leader.map(|leader| {
                 let address = Address { group: me.network.group, from: me.me.id, to: leader.id };
-                let follows = me.log.vote().filter(|_| endpoint.feature_level().is_at_least(Level::FIFTH));
-                let request = ReadIndexRequest { lease: check == LeadershipCheck::Lease, follows };
+                let request = ReadIndexRequest { lease: check == LeadershipCheck::Lease, follows: me.log.vote() };
                 let body = messages::encode_read_index(address, request);
                 // A round takes about one lease at most, and the leader may first have to finish another one.
                 endpoint.call_while_moving(leader.node, Kind::ReadIndex, body, me.lease * 2)

@@ -12,10 +12,7 @@ use crate::{
     reads::overlap::Overlap,
     types::Vote,
 };
-use bytes::Bytes;
-use futures_util::future::join_all;
 use meridian_base::{
-    feature::Level,
     key::NodeId,
     plant::{Bug, planted},
 };
@@ -137,17 +134,10 @@ impl SharedChecks {
     async fn send(&self, node: NodeId, round_trip: Duration, questions: &[Question]) -> Vec<bool> {
         let is_yes = |status: &u8| *status == Status::Ok as u8;
         self.longest_round_trip.fetch_max(round_trip.as_micros() as u64, Ordering::Relaxed);
-        let call = |kind, body| self.endpoint.call(node, kind, body, VOTER_DEADLINE + 2 * round_trip);
-        if self.endpoint.feature_level().is_at_least(Level::FOURTH) {
-            let statuses = call(Kind::LeadershipChecks, messages::encode_checks(questions)).await.unwrap_or_default();
-            return if statuses.len() == questions.len() { statuses.iter().map(is_yes).collect() } else { Vec::new() };
-        }
-        let ask = |(address, vote): &Question| call(Kind::LeadershipCheck, messages::encode_check(*address, vote));
-        let statuses = join_all(questions.iter().map(ask)).await;
-        statuses
-            .iter()
-            .map(|status| status.as_ref().is_ok_and(|status: &Bytes| status.first().is_some_and(is_yes)))
-            .collect()
+        let body = messages::encode_checks(questions);
+        let answer = self.endpoint.call(node, Kind::LeadershipChecks, body, VOTER_DEADLINE + 2 * round_trip);
+        let statuses = answer.await.unwrap_or_default();
+        if statuses.len() == questions.len() { statuses.iter().map(is_yes).collect() } else { Vec::new() }
     }
 }
 
@@ -159,6 +149,8 @@ fn order((address, vote): &Question) -> [u64; 6] {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use bytes::Bytes;
+    use futures_util::future::join_all;
     use meridian_base::key::{PartitionId, ReplicaId};
     use meridian_transport::{
         endpoint::{Reply, Service},
@@ -193,7 +185,6 @@ mod tests {
         let [leader, voter] = [NodeId(1), VOTER].map(|node| {
             let endpoint = Endpoint::new(node, network.port(node));
             network.attach(node, endpoint.clone());
-            endpoint.feature_level().raise(Level::FOURTH);
             endpoint
         });
         let (checks, asked) = (SharedChecks::new(leader), Arc::new(Asked::default()));

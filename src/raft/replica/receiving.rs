@@ -29,10 +29,6 @@ use tokio::{sync::Mutex, time::Instant};
 /// For how long a first piece waits for memory before it is refused. Its sender waits three times as long.
 const HOLD: Duration = Duration::from_secs(1);
 
-/// Senders before release 0.6 send a whole piece with each attempt. Only this many of them are asked to come back
-/// soon, so that their attempts do not fill the link.
-const EAGER_SENDERS: usize = 2;
-
 /// The receiving end of the transfers to one replica.
 pub(crate) struct Receiving {
     group: PartitionId,
@@ -119,10 +115,10 @@ impl Receiving {
             Some(Stage::Running(incoming, _)) if incoming.offset == piece.offset => {}
             None | Some(Stage::Waiting(_)) if piece.offset == 0 => {
                 let stage = self.begin(transfer.take(), &piece).await?;
-                let refusal = refusal(&stage, &piece);
+                let must_wait = matches!(stage, Stage::Waiting(_));
                 *transfer = Some(Transfer::new(origin, stage));
-                if let Some(status) = refusal {
-                    return Ok(status.body());
+                if must_wait {
+                    return Ok(Status::Busy.body());
                 }
             }
             _ => return Ok(Status::Gap.body()),
@@ -191,14 +187,6 @@ impl Receiving {
     pub(crate) async fn close(&self) {
         self.transfer.lock().await.take();
     }
-}
-
-/// The answer to the first piece of a transfer that must wait. Senders of all releases try again: within a second
-/// after `Busy`, and after a pause that grows to half a minute after `Failed`.
-fn refusal(stage: &Stage, first: &SnapshotPiece) -> Option<Status> {
-    let Stage::Waiting(place) = stage else { return None };
-    let is_costly = first.content.len() >= PIECE_BYTES && place.is_behind(EAGER_SENDERS);
-    Some(if is_costly { Status::Failed } else { Status::Busy })
 }
 
 /// Returns when the snapshot has replaced the machine and the old one is dropped, or when openraft has turned it down.

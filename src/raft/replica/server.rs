@@ -25,7 +25,6 @@ use crate::{
 };
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use meridian_base::{
-    feature::Level,
     hard_invariant,
     key::{Replica, ReplicaId},
     plant,
@@ -195,9 +194,7 @@ impl Server {
                 response(Appended::Success)
             }
             Ok(Err(AppendError::Conflict { hint, .. })) => {
-                let may_hint = self.network.endpoint.feature_level().is_at_least(Level::FIFTH);
-                let hint = hint.filter(|_| may_hint).map(|hint| hint.log_ids).unwrap_or_default();
-                response(Appended::Conflict { hint })
+                response(Appended::Conflict { hint: hint.map(|hint| hint.log_ids).unwrap_or_default() })
             }
             Ok(Err(AppendError::HigherVote(vote))) => response(Appended::HigherVote(vote)),
             Err(_stopped) => Status::Failed.body(),

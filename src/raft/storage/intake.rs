@@ -27,7 +27,7 @@ const ABSENT_AFTER: Duration = Duration::from_secs(5);
 /// A snapshot of up to this size is admitted while fewer than [`SMALL_TRANSFERS_MAX`] transfers run.
 const SMALL_BYTES: u64 = if cfg!(test) { 5 } else { 16 << 10 };
 const SMALL_TRANSFERS_MAX: usize = 16;
-/// The size that is assumed if a sender before release 0.6 says none. By default, no partition grows larger.
+/// The size that is assumed if the first piece says none. By default, no partition grows larger.
 const UNKNOWN_BYTES: u64 = 1 << 30;
 
 /// The snapshots that a node receives or waits for.
@@ -224,11 +224,6 @@ impl Place {
         decoding
     }
 
-    /// Whether at least `count` transfers wait before this one.
-    pub(crate) fn is_behind(&self, count: usize) -> bool {
-        self.intake.line.lock().waiting_before(self.number).take(count).count() == count
-    }
-
     /// Whether another snapshot for the same replica may take over this place: it has not taken bytes, nor stalled.
     pub(crate) fn is_unused(&self) -> bool {
         let line = self.intake.line.lock();
@@ -322,7 +317,6 @@ mod tests {
     async fn neither_a_stalled_transfer_nor_an_absent_sender_holds_up_the_line() {
         let intake = with_free(0);
         let [stalled, absent, last] = [9, 9, 9].map(|bytes| offer(&intake, bytes).0);
-        assert!(last.is_behind(1) && !last.is_behind(2));
         assert!(!last.admitted(Size::Known(9), Instant::now() + STALLED_AFTER).await);
         assert!(last.ask(Size::Known(9)));
         assert!(!stalled.is_unused() && absent.is_unused());

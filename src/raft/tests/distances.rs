@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep};
 
 /// Node 1 leads. `near` is 30 ms away from it, and the other follower 70 ms.
 async fn three_sites(near: u64) -> World {
-    let world = World::at_latest_level(3, 0).await;
+    let world = World::settled(3, 0).await;
     for (one, other, ms) in [(1, near, 30), (1, 5 - near, 70), (2, 3, 90)] {
         world.set_round_trip(one, other, ms);
     }
@@ -56,7 +56,7 @@ async fn the_leader_returns_to_the_near_voter() {
 
 #[tokio::test(start_paused = true)]
 async fn of_five_voters_a_follower_and_the_leader_are_no_quorum() {
-    let world = World::at_latest_level(5, 0).await;
+    let world = World::settled(5, 0).await;
     [3, 4, 5].into_iter().for_each(|n| world.isolate(n));
     assert!(world.groups[&2].read_index(LeadershipCheck::Quorum, within(500)).await.is_err());
 }

@@ -31,7 +31,7 @@ fn reset_leader(world: &World, time: Duration) {
 async fn a_dead_leader_is_replaced_at_once_by_one_election() {
     for (voters, sleeps) in [(3, false), (5, false), (3, true)] {
         for seed in 0..3 {
-            let mut world = World::at_latest_level(voters, seed).await;
+            let mut world = World::settled(voters, seed).await;
             let term = world.groups[&1].leadership().term;
             if sleeps {
                 eventually("it sleeps", || world.groups.values().all(crate::Group::is_asleep)).await;
@@ -47,7 +47,7 @@ async fn a_dead_leader_is_replaced_at_once_by_one_election() {
 #[tokio::test(start_paused = true)]
 async fn a_leader_that_restarts_at_once_does_not_end_the_quick_failover() {
     for seed in 0..3 {
-        let mut world = World::at_latest_level(3, seed).await;
+        let mut world = World::settled(3, seed).await;
         let began = Instant::now();
         world.crash(1).await;
         world.network.close_connections_to(NodeId(1));
@@ -60,7 +60,7 @@ async fn a_leader_that_restarts_at_once_does_not_end_the_quick_failover() {
 #[tokio::test(start_paused = true)]
 async fn the_follower_with_the_longer_log_wins_without_delay_over_long_links() {
     for behind in [2, 3] {
-        let mut world = World::at_latest_level(3, 0).await;
+        let mut world = World::settled(3, 0).await;
         // A search for the end of the shorter log would take several round trips.
         for n in 0..200 {
             world.write("x", n).await;
@@ -79,7 +79,7 @@ async fn the_follower_with_the_longer_log_wins_without_delay_over_long_links() {
 
 #[tokio::test(start_paused = true)]
 async fn requests_wait_for_the_new_leader() {
-    let mut world = World::at_latest_level(3, 0).await;
+    let mut world = World::settled(3, 0).await;
     world.agree(world.write("x", 1).await).await;
     world.crash(1).await;
     world.network.close_connections_to(NodeId(1));
@@ -94,7 +94,7 @@ async fn requests_wait_for_the_new_leader() {
 
 #[tokio::test(start_paused = true)]
 async fn a_short_reset_changes_nothing() {
-    let world = World::at_latest_level(3, 0).await;
+    let world = World::settled(3, 0).await;
     let group = &world.groups[&1];
     let before = group.leadership();
     reset_leader(&world, SECOND / 20);
@@ -110,7 +110,7 @@ async fn a_short_reset_changes_nothing() {
 #[tokio::test(start_paused = true)]
 async fn a_living_leader_is_replaced_only_after_the_lease_that_it_trusts() {
     for has_lease_reads in [false, true] {
-        let world = World::at_latest_level(3, 0).await;
+        let world = World::settled(3, 0).await;
         let old = &world.groups[&1];
         if has_lease_reads {
             old.read_index(LeadershipCheck::Lease, within(100)).await.unwrap();
@@ -130,7 +130,7 @@ async fn a_living_leader_is_replaced_only_after_the_lease_that_it_trusts() {
 
 #[tokio::test(start_paused = true)]
 async fn a_leader_stops_asking_for_leases_when_their_reads_end() {
-    let mut world = World::at_latest_level(3, 0).await;
+    let mut world = World::settled(3, 0).await;
     world.groups[&1].read_index(LeadershipCheck::Lease, within(100)).await.unwrap();
     for n in 0..13 {
         world.write("x", n).await;
@@ -143,7 +143,7 @@ async fn a_leader_stops_asking_for_leases_when_their_reads_end() {
 async fn a_silent_leader_is_replaced_after_one_lease_by_one_election() {
     for (voters, sleeps) in [(3, false), (5, false), (3, true)] {
         for seed in 0..3 {
-            let mut world = World::at_latest_level(voters, seed).await;
+            let mut world = World::settled(voters, seed).await;
             let term = world.groups[&1].leadership().term;
             world.groups[&1].read_index(LeadershipCheck::Lease, within(100)).await.unwrap();
             if sleeps {
@@ -165,7 +165,7 @@ async fn a_silent_leader_is_replaced_after_one_lease_by_one_election() {
 #[tokio::test(start_paused = true)]
 async fn a_leader_stays_during_a_silence_that_is_short_for_its_links_or_that_only_one_follower_hears() {
     for (round_trip_ms, deaf, silence_ms) in [(2, [2, 3].as_slice(), 700), (100, &[2, 3], 1_300), (2, &[3], 10_000)] {
-        let world = World::at_latest_level(3, 0).await;
+        let world = World::settled(3, 0).await;
         let before = world.groups[&1].leadership();
         for follower in [2, 3] {
             world.set_round_trip(1, follower, round_trip_ms);
@@ -179,7 +179,7 @@ async fn a_leader_stays_during_a_silence_that_is_short_for_its_links_or_that_onl
 
 #[tokio::test(start_paused = true)]
 async fn a_leader_whose_node_still_pings_gets_the_whole_election_timeout() {
-    let mut world = World::at_latest_level(3, 0).await;
+    let mut world = World::settled(3, 0).await;
     let before = world.groups[&2].leadership();
     world.crash(1).await;
     world.start(1);
@@ -196,7 +196,7 @@ async fn a_leader_whose_node_still_pings_gets_the_whole_election_timeout() {
 
 #[tokio::test(start_paused = true)]
 async fn followers_do_not_count_their_own_pause_as_silence() {
-    let world = World::at_latest_level(3, 0).await;
+    let world = World::settled(3, 0).await;
     let before = world.groups[&2].leadership();
     world.isolate(1);
     sleep(SECOND / 10).await;

@@ -7,10 +7,7 @@ use crate::{
     reads::shared_checks::VOTER_DEADLINE,
     types::Vote,
 };
-use meridian_base::{
-    feature::Level,
-    key::{NodeId, Replica, ReplicaId},
-};
+use meridian_base::key::{NodeId, Replica, ReplicaId};
 use meridian_transport::{Kind, memory::Shape};
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -194,10 +191,6 @@ async fn a_busy_node_holds_back_commits_only_from_followers_that_nobody_reads() 
         world.agree(index).await;
         applied
     };
-    assert_eq!(are_prompt(None).await, [true, true], "older nodes would not announce their readers");
-    for node in world.nodes.values() {
-        node.process.as_ref().unwrap().hub.endpoint.feature_level().raise(Level::FOURTH);
-    }
     assert_eq!(are_prompt(None).await, [false, false]);
     assert_eq!(are_prompt(Some(followers[0])).await, [true, false]);
     world.groups[&followers[1]].read_index(LeadershipCheck::Quorum, within(20)).await.unwrap();

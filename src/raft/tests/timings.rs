@@ -2,7 +2,7 @@
 
 use super::world::{World, eventually, replica, within};
 use crate::{Group, LeadershipCheck, RaftConfig};
-use meridian_base::{feature::Level, key::NodeId};
+use meridian_base::key::NodeId;
 use std::time::Duration;
 use tokio::time::sleep;
 
@@ -84,18 +84,6 @@ async fn followers_that_restart_with_a_shorter_lease_keep_their_longer_promise()
     }
     until_replaced(&world).await;
     assert!(!reads_by_lease(&world).await, "two replicas serve reads");
-}
-
-#[tokio::test(start_paused = true)]
-async fn followers_of_an_older_release_count_for_no_lease() {
-    for (older, has_lease) in [([2].as_slice(), true), (&[2, 3], false)] {
-        let world = group(with_lease(900), with_lease(900)).await;
-        older.iter().for_each(|n| world.network.set_highest_level(NodeId(*n), Level::FIFTH));
-        world.groups[&1].read_index(LeadershipCheck::Lease, within(100)).await.unwrap();
-        sleep(SECOND).await;
-        isolate_after_promises(&world).await;
-        assert_eq!(reads_by_lease(&world).await, has_lease);
-    }
 }
 
 #[tokio::test(start_paused = true)]

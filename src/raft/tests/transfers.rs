@@ -10,10 +10,7 @@ use crate::{
     storage::intake::{Intake, Place, STALLED_AFTER, Size},
     types::{LogId, SnapshotMeta, Vote},
 };
-use meridian_base::{
-    feature::Level,
-    key::{NodeId, PartitionId, ReplicaId},
-};
+use meridian_base::key::{NodeId, PartitionId, ReplicaId};
 use meridian_transport::Kind;
 use std::{sync::Arc, time::Duration};
 use tokio::time::sleep;
@@ -43,35 +40,31 @@ async fn other_transfer(intake: &Arc<Intake>) -> Place {
 
 #[tokio::test(start_paused = true)]
 async fn a_snapshot_waits_for_its_turn_and_keeps_its_place_until_it_is_installed() {
-    // The leader tells the size only to nodes that know level 6.
-    for level in [Level::SIXTH, Level::FIFTH] {
-        let (world, intake) = with_blank_replica().await;
-        world.network.set_highest_level(NodeId(2), level);
-        let running = other_transfer(&intake).await;
-        let group = world.groups[&1].clone();
-        let term = group.status().term;
-        let adding = async move { group.set_members(Goal::new(&[1, 2].map(replica)), within(200_000)).await };
-        let adding = meridian_env::spawn(world.on(1, adding));
-        for second in 0..100 {
-            running.count(1);
-            world.write("x", second).await;
-            sleep(SECOND).await;
-        }
-        let incoming = intake.incoming();
-        assert!(incoming.waiting == 1 && incoming.waited > 95 * SECOND && incoming.done_bytes == 100, "{incoming:?}");
-        assert_eq!(incoming.due_bytes > 2_200_000, level == Level::SIXTH, "{incoming:?}");
-        assert_eq!(world.groups[&1].kept_for_transfer(), None, "no log is kept for a replica that only waits");
-
-        let later = other_transfer(&intake).await;
-        drop(running);
-        assert!(later.admitted(SIZE, within(2_000)).await);
-        assert!(world.get(2, "key119").is_some(), "the earlier transfer was installed first");
-        adding.await.unwrap().unwrap();
-        assert_eq!(world.groups[&1].status().term, term);
+    let (world, intake) = with_blank_replica().await;
+    let running = other_transfer(&intake).await;
+    let group = world.groups[&1].clone();
+    let term = group.status().term;
+    let adding = async move { group.set_members(Goal::new(&[1, 2].map(replica)), within(200_000)).await };
+    let adding = meridian_env::spawn(world.on(1, adding));
+    for second in 0..100 {
+        running.count(1);
+        world.write("x", second).await;
+        sleep(SECOND).await;
     }
+    let incoming = intake.incoming();
+    assert!(incoming.waiting == 1 && incoming.waited > 95 * SECOND && incoming.done_bytes == 100, "{incoming:?}");
+    assert!(incoming.due_bytes > 2_200_000, "{incoming:?}");
+    assert_eq!(world.groups[&1].kept_for_transfer(), None, "no log is kept for a replica that only waits");
+
+    let later = other_transfer(&intake).await;
+    drop(running);
+    assert!(later.admitted(SIZE, within(2_000)).await);
+    assert!(world.get(2, "key119").is_some(), "the earlier transfer was installed first");
+    adding.await.unwrap().unwrap();
+    assert_eq!(world.groups[&1].status().term, term);
 }
 
-/// Sends the first piece of a long snapshot as release 0.5 does, and returns the status of the answer.
+/// Sends the first piece of a long snapshot without an offer, as after a restart of the receiver, and returns the status of the answer.
 async fn send_first_piece(world: &World, transfer: u64) -> Status {
     // The beginning of a chunk of 1 MiB.
     let mut content = vec![0; PIECE_BYTES];
@@ -99,10 +92,6 @@ async fn send(world: &World, piece: &SnapshotPiece) -> Status {
 async fn a_sender_that_tells_no_size_is_refused_until_there_is_room_and_loses_its_place_when_it_stalls() {
     let (world, intake) = with_blank_replica().await;
     let running = other_transfer(&intake).await;
-    let first = other_transfer(&intake).await;
-    let second = other_transfer(&intake).await;
-    assert_eq!(send_first_piece(&world, 1).await, Status::Failed, "far from its turn, it is to ask seldom");
-    drop((first, second));
     assert_eq!(send_first_piece(&world, 2).await, Status::Busy);
     drop(running);
     assert_eq!(send_first_piece(&world, 3).await, Status::Ok);

@@ -2,10 +2,7 @@
 
 use crate::{Group, LogPosition, Machine, RaftConfig, RaftHub, Restorer, WriteError};
 use bytes::Bytes;
-use meridian_base::{
-    feature::Level,
-    key::{NodeId, PartitionId, Replica, ReplicaId},
-};
+use meridian_base::key::{NodeId, PartitionId, Replica, ReplicaId};
 use meridian_env::{Clock, Scope};
 use meridian_log::{
     LogEngine as _, Recovered,
@@ -186,13 +183,10 @@ impl World {
         world
     }
 
-    /// As [`Self::with_group_seeded`] at the latest feature level, with node 1 as the leader, and after the promises that
+    /// As [`Self::with_group_seeded`], with node 1 as the leader, and after the promises that
     /// replicas keep at their start.
-    pub(super) async fn at_latest_level(n: u64, seed: u64) -> Self {
+    pub(super) async fn settled(n: u64, seed: u64) -> Self {
         let world = Self::with_group_seeded(n, seed, RaftConfig::default()).await;
-        for node in world.nodes.values() {
-            node.process.as_ref().expect("alive").endpoint.feature_level().raise(Level::LATEST);
-        }
         sleep(2 * world.config.lease()).await;
         assert_eq!(world.leader().await, 1);
         world

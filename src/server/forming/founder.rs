@@ -25,7 +25,7 @@ pub(crate) enum Founder {
 
 /// How a process reaches the others.
 pub(crate) trait Peers: Sync {
-    /// Asks the process at `address` for its reservation. If it runs the first release, the reply is empty.
+    /// Asks the process at `address` for its reservation.
     ///
     /// # Errors
     /// Why it does not answer, beginning with its address.
@@ -53,8 +53,6 @@ impl Candidate<'_> {
         let (mut found, mut silent) = (BTreeMap::from([(me.to_owned(), self.address.to_owned())]), Vec::new());
         for (address, answer) in others.iter().zip(join_all(answers).await) {
             match answer {
-                // It runs the first release, and has just said that it cannot admit this process.
-                Ok(reply) if reply.uuid.is_empty() => {}
                 Ok(reply) if reply.cluster_id.is_empty() => {
                     found.entry(reply.uuid).or_insert_with(|| address.clone());
                 }

@@ -195,7 +195,6 @@ impl Process {
             let channel = self.channel(address).await?;
             match InternodeClient::new(channel).reserve(request).await {
                 Ok(reply) => Ok(reply.into_inner()),
-                Err(status) if status.code() == tonic::Code::Unimplemented => Ok(ReserveReply::default()),
                 Err(status) => {
                     let error = error_of(&status);
                     Err(Error { message: format!("{address}: {}", error.message).into(), ..error })

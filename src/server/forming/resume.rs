@@ -21,7 +21,6 @@ use meridian_placement::{Map, Refusal, Standing, access::Users};
 use meridian_proto::{
     error_of,
     internal::{self as pb, internode_client::InternodeClient},
-    v1::{self, admin_client::AdminClient},
 };
 use meridian_raft::{self as raft, RaftHub};
 use meridian_transport::starts::{Conflict, Start};
@@ -107,7 +106,7 @@ impl Process {
         let joined = self.peers_in_join(|name| map.nodes().values().any(|node| node.address == name)).await;
         let drivers = map.driver().into_iter().flat_map(|driver| driver.members.iter().map(|member| member.node));
         let present = map.nodes().values().filter(|node| node.standing.is_present()).map(|node| node.id);
-        let is_large = map.feature_level() >= Level::FOURTH && map.node_count() > Scale::default().all_ping_all_max;
+        let is_large = map.node_count() > Scale::default().all_ping_all_max;
         let known =
             if is_large { map.partners_of(me, Scale::default().neighbours) } else { drivers.chain(present).collect() };
         let known = known.into_iter().filter_map(|id| map.node(id)).map(|node| node.address.as_str());
@@ -119,20 +118,8 @@ impl Process {
 
     async fn ask_one(&self, address: &str, request: pb::ResumeRequest) -> Result<pb::ResumeReply, Error> {
         let channel = self.channel(address).await?;
-        let (cluster_id, id) = (request.cluster_id.clone(), request.node);
-        match InternodeClient::new(channel.clone()).resume(request).await {
-            Ok(reply) => Ok(reply.into_inner()),
-            // A node of the first release does not have this method, but it can say which node it is.
-            Err(status) if status.code() == tonic::Code::Unimplemented => {
-                let answer = AdminClient::new(channel).cluster_status(v1::ClusterStatusRequest {}).await;
-                let there = answer.map_err(|status| error_of(&status))?.into_inner();
-                if there.cluster_id == cluster_id && there.node == id {
-                    return Err(Conflict::Running.explain(NodeId(id), NodeId(id)));
-                }
-                Err(Error::new(ErrorKind::Unreachable, "a node of the first release"))
-            }
-            Err(status) => Err(error_of(&status)),
-        }
+        let reply = InternodeClient::new(channel).resume(request).await;
+        reply.map(tonic::Response::into_inner).map_err(|status| error_of(&status))
     }
 
     /// Checks whether another process may run as the node that it names.

@@ -5,7 +5,7 @@
 
 use crate::Process;
 use futures_util::future::join_all;
-use meridian_base::{error::Error, feature::Level, key::NodeId};
+use meridian_base::{error::Error, key::NodeId};
 use meridian_node::{REPORT_START_EVERY, Scale, identity::Identity};
 use meridian_placement::{
     Map, Refusal,
@@ -26,7 +26,7 @@ impl Process {
         let sender =
             pb::ReportStartRequest { cluster_id, uuid: identity.uuid, node: me.0, process, ..Default::default() };
         let scale = Scale::default();
-        let is_large = map.feature_level() >= Level::FOURTH && map.node_count() > scale.all_ping_all_max;
+        let is_large = map.node_count() > scale.all_ping_all_max;
         let ids = if is_large { map.partners_of(me, scale.neighbours) } else { map.nodes().keys().copied().collect() };
         let others =
             ids.into_iter().filter_map(|id| map.node(id)).filter(|node| node.id != me && node.standing.is_present());
@@ -44,7 +44,7 @@ impl Process {
             }
             let Some(connected) = &mut client else { continue };
             let report = pb::ReportStartRequest { done_bytes, due_bytes, left_ms, still_ms, ..sender.clone() };
-            // The other node may be away, or run an older release. The start does not depend on it.
+            // The other node may be away. The start does not depend on it.
             let _ignored = timeout(ANSWER_MAX, connected.report_start(report)).await;
         }
     }

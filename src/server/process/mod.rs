@@ -337,7 +337,6 @@ impl Process {
         };
         let node = Node::start(parts);
         node.set_label(&self.config.name, releases::OWN_RELEASE);
-        node.ask_older_nodes_by(self.older_digests());
         let responder = Responder::start(Arc::clone(&node), Arc::clone(&self.limits), self.deadline_default);
         responder.etcd().describe(&self.config.name, self.etcd_urls());
         responder.etcd().set_rate(self.etcd_rate());

@@ -13,8 +13,8 @@ use prost::Message as _;
 use std::{io, net::SocketAddr, sync::atomic::Ordering};
 use tokio::io::{AsyncRead, AsyncWriteExt as _};
 
-/// A connection that the other node has accepted, and the highest feature level that it knows. The level is 0 if its
-/// release knows only the first one.
+/// A connection that the other node has accepted, and the highest feature level that it knows. The level is 0 if
+/// the node names none, which is too old as well.
 type Greeted = (Stream, u32);
 
 /// Connects to the node of a lane, which has this address.

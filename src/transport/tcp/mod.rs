@@ -5,8 +5,8 @@
 //!
 //! A connection sends all frames that wait as one batch, so that under load a frame costs much less than a system call.
 //! The first frame to a node opens the connection. After a failure, frames are refused during a pause, and the next
-//! frame after it opens the connection again. The pause grows with each failure in a row. From feature level 4 on,
-//! a connection is closed after [`IDLE_MAX`] without frames.
+//! frame after it opens the connection again. The pause grows with each failure in a row. A connection is
+//! closed after [`IDLE_MAX`] without frames.
 //!
 //! Invariants:
 //! * the frames of a lane are never reordered, not even when it reconnects: see [`FrameServer`];
@@ -223,7 +223,7 @@ impl Transport for TcpTransport {
         let lane = peer.lane(lane);
         let is_ping = matches!(frame.kind, Kind::Ping | Kind::Beat);
         self.open(lane, lane.push(frame)?)?;
-        if is_ping && lane.link.round_trip() >= FAR_FROM && self.feature_level().is_at_least(Level::FIFTH) {
+        if is_ping && lane.link.round_trip() >= FAR_FROM {
             let control = peer.lane(LaneId::Control);
             self.open(control, control.keep_open())?;
         }
@@ -344,15 +344,9 @@ async fn send_frames(
             }
         }
     };
-    // An older release reports no progress. Then the bytes count as delivered when the socket has taken them.
-    let on_written = |bytes| {
-        if highest < Level::FIFTH {
-            lane.link.count_delivered(lane.id, bytes as u64);
-        }
-    };
     let write = async {
         while let Some(pieces) = lane.take_batch(epoch).await {
-            if wire::write(&mut out, &pieces, on_written).await.is_err() {
+            if wire::write(&mut out, &pieces).await.is_err() {
                 // The reading side learns the reason.
                 return std::future::pending().await;
             }
@@ -367,7 +361,7 @@ async fn send_frames(
             if let Err(refused) = levels.cluster.admit(lane.to, highest) {
                 return Ok(Err(refused));
             }
-            if levels.cluster.is_at_least(Level::FOURTH) && lane.close_if_idle(epoch) {
+            if lane.close_if_idle(epoch) {
                 return Ok(Ok(()));
             }
         }
@@ -385,7 +379,7 @@ async fn probe(lane: &Lane, responded: &Notify) -> io::Result<()> {
     let link = &lane.link;
     let sent_at = Instant::now();
     let waits_behind_data = link.is_backed_up(lane.id);
-    // To an older release, the bytes before the probe may also be in the socket, which takes new ones as they leave.
+    // The answer can be late on a congested link. So the batch behind the probe counts, too: it shows that the connection lives.
     let position = link.position(lane.id) + BATCH_BYTES as u64;
     lane.probe();
     loop {

@@ -45,14 +45,11 @@ struct Unreported {
 
 impl Unreported {
     /// The message that tells the sender, if one is due.
-    fn take_report(&mut self, is_within_frame: bool, sender_knows: Level) -> Option<Vec<u8>> {
-        let reads_reports = sender_knows >= Level::FIFTH;
-        let is_due =
-            (reads_reports && self.bytes >= REPORT_BYTES) || (is_within_frame && self.since.elapsed() >= REPORT_EVERY);
+    fn take_report(&mut self, is_within_frame: bool) -> Option<Vec<u8>> {
+        let is_due = self.bytes >= REPORT_BYTES || (is_within_frame && self.since.elapsed() >= REPORT_EVERY);
         is_due.then(|| {
             self.since = Instant::now();
-            let bytes = std::mem::take(&mut self.bytes);
-            if reads_reports { wire::encode_progress(bytes) } else { Vec::new() }
+            wire::encode_progress(std::mem::take(&mut self.bytes))
         })
     }
 }
@@ -171,9 +168,7 @@ impl FrameServer {
         let hello = with_timeout(read_hello(stream)).await?;
         let accepted = self.accept(&hello).await?;
         on_accepted();
-        // A node of an older release sends no feature level, and would take the reply for an error.
-        let feature_level = if hello.feature_level == 0 { 0 } else { Level::LATEST.number() };
-        let reply = internal::HelloReply { feature_level };
+        let reply = internal::HelloReply { feature_level: Level::LATEST.number() };
         with_timeout(wire::write_message(stream, &reply.encode_to_vec())).await?;
         let (mut buffer, mut frames, mut capacity) = (BytesMut::new(), Vec::new(), wire::FIRST_READ_BYTES);
         let mut unreported = Unreported { bytes: 0, since: Instant::now() };
@@ -203,7 +198,7 @@ impl FrameServer {
             if let Some(call) = wire::begun_answer(&buffer) {
                 link.note_arriving(call);
             }
-            if let Some(report) = unreported.take_report(!buffer.is_empty(), accepted.highest) {
+            if let Some(report) = unreported.take_report(!buffer.is_empty()) {
                 with_timeout(wire::write_message(stream, &report)).await?;
             }
             match with_timeout(wire::read_more(stream, &mut buffer, &mut capacity)).await? {

@@ -132,7 +132,6 @@ fn frames_arrive_in_order_and_are_answered() {
 #[test]
 fn an_idle_connection_is_closed_without_a_loss_and_the_next_frame_opens_another() {
     let (a, b) = pair();
-    a.transport.feature_level().raise(Level::FOURTH);
     let mut lost = a.endpoint.lost_connections();
     assert_eq!(a.call(B, "first".into()), Ok("first".into()));
     let to_b = Arc::clone(&a.transport.peers.read()[&B].lane(LaneId::Normal).clone());
@@ -318,6 +317,7 @@ async fn a_later_connection_replaces_the_earlier_one() {
             life,
             stream,
             lane: 0,
+            feature_level: Level::LATEST.number(),
             ..internal::Hello::default()
         };
         let server = server.clone();
@@ -329,7 +329,7 @@ async fn a_later_connection_replaces_the_earlier_one() {
     };
     let send = async |over: &mut DuplexStream, body: &'static str| {
         let frame = Frame { kind: Kind::ClientRequest, call: 0, reply: false, body: body.into() };
-        wire::write(over, &wire::encode(false, vec![frame]), drop).await.unwrap();
+        wire::write(over, &wire::encode(false, vec![frame])).await.unwrap();
     };
     let arrived = async |count| {
         while recorder.0.lock().len() < count {
@@ -383,7 +383,7 @@ async fn a_connection_that_answers_no_probe_is_closed() {
     let started = Instant::now();
     let carried = async {
         let lane = &Peer::new(B, &Arc::default()).lane(LaneId::Normal).clone();
-        send_frames(lane, 0, 0, &Levels::default(), tokio::io::split(ours)).await
+        send_frames(lane, 0, Level::LATEST.number(), &Levels::default(), tokio::io::split(ours)).await
     };
     let (probes, ended) = tokio::join!(hangs, carried);
     assert_eq!(ended.unwrap_err().kind(), io::ErrorKind::TimedOut);
@@ -423,22 +423,27 @@ async fn a_node_of_the_first_release_is_refused_when_the_level_has_been_raised()
 }
 
 #[tokio::test]
-async fn a_connection_to_an_older_release_ends_when_the_level_has_been_raised() {
-    let connect = async |levels: &Levels, reply: internal::HelloReply| {
+async fn a_connection_to_a_release_that_lacks_the_level_of_the_cluster_ends() {
+    let connect = async |levels: &Levels, told: u32| {
         let (ours, _) = tokio::io::duplex(1 << 10);
         let peer = Peer::new(B, &Arc::default());
-        let lane = peer.lane(LaneId::Normal);
-        send_frames(lane, 0, reply.feature_level, levels, tokio::io::split(ours)).await
+        send_frames(peer.lane(LaneId::Normal), 0, told, levels, tokio::io::split(ours)).await
     };
-    let (levels, older) = (Levels::default(), internal::HelloReply::default());
-    assert_eq!(connect(&levels, older).await.unwrap_err().kind(), io::ErrorKind::UnexpectedEof, "it was accepted");
-    assert_eq!(levels.known_by(B), Some(Level::FIRST));
-    levels.cluster.raise(Level::SECOND);
-    let refused = connect(&levels, older).await.unwrap().unwrap_err();
+    let levels = Levels::default();
+    let oldest = Level::OLDEST.number();
+
+    let refused = connect(&levels, oldest - 1).await.unwrap().unwrap_err();
     assert!(refused.kind() == ErrorKind::VersionMismatch && refused.message.starts_with("n2 "), "{refused}");
-    let newer = internal::HelloReply { feature_level: 2 };
-    assert_eq!(connect(&levels, newer).await.unwrap_err().kind(), io::ErrorKind::UnexpectedEof, "it was accepted");
-    assert_eq!(levels.known_by(B), Some(Level::SECOND));
+    levels.forget(B);
+    assert_eq!(levels.known_by(B), Some(Level::from_number(oldest - 1)), "a start asks which nodes are too old");
+
+    assert_eq!(connect(&levels, oldest).await.unwrap_err().kind(), io::ErrorKind::UnexpectedEof, "it was accepted");
+    assert_eq!(levels.known_by(B), Some(Level::OLDEST));
+    levels.forget(B);
+    assert_eq!(levels.known_by(B), None);
+
+    levels.cluster.raise(Level::from_number(oldest + 1));
+    assert_eq!(connect(&levels, oldest).await.unwrap().unwrap_err().kind(), ErrorKind::VersionMismatch);
 }
 
 #[tokio::test(start_paused = true)]
@@ -457,7 +462,7 @@ async fn a_connection_stays_open_while_its_probe_waits_behind_bytes_that_move() 
     };
     let started = Instant::now();
     let sends =
-        async { send_frames(&lane, epoch, Level::FIFTH.number(), &Levels::default(), tokio::io::split(ours)).await };
+        async { send_frames(&lane, epoch, Level::LATEST.number(), &Levels::default(), tokio::io::split(ours)).await };
     let ((), ended) = tokio::join!(reads_for_20_s, sends);
     assert_eq!(ended.unwrap_err().kind(), io::ErrorKind::TimedOut);
     assert!((23..=26).contains(&started.elapsed().as_secs()), "{:?}", started.elapsed());

@@ -10,12 +10,11 @@
 //! message:   length u32 │ protobuf
 //! ```
 //!
-//! The receiver answers the greeting with a `HelloReply`, which is empty if the `Hello` has no feature level, and each
-//! probe with an empty message. If it closes the connection, its last message is the reason.
+//! The receiver answers the greeting with a `HelloReply`, and each probe with an empty message. If it closes the
+//! connection, its last message is the reason.
 //!
 //! A probe can wait behind seconds of data. So the receiver also reports its progress: a message with a zero byte, with
-//! which no protobuf begins, and the bytes since its last report as a u64. A sender whose `Hello` knows less than feature
-//! level 5 gets an empty message each second instead, and takes it for the answer to its probe.
+//! which no protobuf begins, and the bytes since its last report as a u64.
 //!
 //! Invariants:
 //! * a long body is copied neither when it is sent nor when it is received;
@@ -153,11 +152,7 @@ pub(super) async fn read_more(
 
 /// Writes slices, as many as possible per system call, and flushes. Without that, TLS could keep the end until the next
 /// write.
-pub(super) async fn write(
-    to: &mut (impl AsyncWrite + Unpin),
-    pieces: &[Bytes],
-    on_written: impl Fn(usize),
-) -> io::Result<()> {
+pub(super) async fn write(to: &mut (impl AsyncWrite + Unpin), pieces: &[Bytes]) -> io::Result<()> {
     let mut slices: Vec<IoSlice<'_>> = pieces.iter().map(|piece| IoSlice::new(piece)).collect();
     let mut left = slices.as_mut_slice();
     while !left.is_empty() {
@@ -165,7 +160,6 @@ pub(super) async fn write(
         if written == 0 {
             return Err(io::ErrorKind::WriteZero.into());
         }
-        on_written(written);
         IoSlice::advance_slices(&mut left, written);
     }
     to.flush().await
@@ -208,7 +202,7 @@ mod tests {
             let got = runtime.block_on(async {
                 let (mut to, mut from) = tokio::io::duplex(takes);
                 let pieces = encode(probe, sent.clone());
-                let writing = async move { write(&mut to, &pieces, drop).await.unwrap() };
+                let writing = async move { write(&mut to, &pieces).await.unwrap() };
                 let reading = async {
                     let (mut buffer, mut got) = (BytesMut::new(), Vec::new());
                     loop {

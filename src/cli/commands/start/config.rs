@@ -10,8 +10,7 @@
 //!   is no warning for the variables that Kubernetes sets;
 //! * all errors of all sources are reported at once, each with its source. If the file is no TOML, only that is reported,
 //!   because other settings may depend on those in it;
-//! * settings that the first release accepted are accepted. An address that other nodes cannot reach is therefore a
-//!   warning.
+//! * an address that other nodes cannot reach is only a warning, because a single node works with it.
 
 use crate::options::{Options, TOKEN_VARIABLE};
 use clap::Args as _;

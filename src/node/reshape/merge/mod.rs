@@ -35,7 +35,6 @@ use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use futures_util::future::BoxFuture;
 use meridian_base::{
     error::{Error, ErrorKind, Outcome},
-    feature::Level,
     key::{KeyspaceId, NodeId, PartitionId, version_at},
     plant::{Bug, planted},
     points::{self, Point},
@@ -105,7 +104,7 @@ enum Question {
 ///
 /// The question is the partition's id (u64) and the map version that asked for the merge (u64). The answer is the size
 /// in bytes (u64) and the state, which is empty if it is too large. To a question for the size only, [`SHORTENS_HISTORY`] can
-/// follow the size instead, which older releases neither send nor read. The same holds for [`BY_OPERATOR`] after the question.
+/// follow the size instead. [`BY_OPERATOR`] can follow the question.
 pub(crate) struct MergeStateService(pub(crate) Weak<Node>);
 
 impl Service for MergeStateService {
@@ -146,27 +145,21 @@ async fn seal_and_export(node: &Node, id: PartitionId, since: u64) -> Option<(u6
         propose(node, partition, seal).await?;
         points::pass(Point::MergeSealed, id).await;
     }
-    let level = node.feature_level().get();
-    // Below this level, the node of an operator may be too old to say who asks.
-    let may_shorten = level < Level::FOURTH
-        || here.operator_merges_until.lock().is_some_and(|until| Instant::now() < until)
+    let may_shorten = here.operator_merges_until.lock().is_some_and(|until| Instant::now() < until)
         || planted(Bug::MergeShortensHistory);
     if !may_shorten && shortens_history(node, &here) {
         return Some((MERGE_BYTES_MAX + 1, Bytes::new()));
     }
     let state = here.group().read(|machine, _| {
         let store = machine.store();
-        store.sealed().is_some_and(|at| at >= since).then(|| export(store, level))
+        store.sealed().is_some_and(|at| at >= since).then(|| export(store))
     })?;
     let bytes = state.len() as u64;
     Some((bytes, if bytes > MERGE_BYTES_MAX { Bytes::new() } else { state }))
 }
 
 /// The state of a sealed partition, with what it remembers for watchers as far as there is room.
-fn export(store: &kv::Store, level: Level) -> Bytes {
-    if level < Level::THIRD {
-        return store.export();
-    }
+fn export(store: &kv::Store) -> Bytes {
     let state = store.export_with_history(HISTORY_BYTES_MAX);
     if state.len() as u64 <= MERGE_BYTES_MAX { state } else { store.export_with_history(0) }
 }
