@@ -3,7 +3,7 @@
 use crate::{
     idle,
     network::messages::{self, Status},
-    recorded::{RELEASES, bodies_of, is_unchanged, recorded},
+    recorded::{RELEASES, is_unchanged, recorded},
     types::{
         Payload,
         codec::{self, RaftDecoder},
@@ -77,19 +77,6 @@ fn messages_between_replicas_are_unchanged() {
         assert!(body.iter().all(|agrees| *agrees <= 1));
         body
     });
-}
-
-#[test]
-fn leaders_before_the_fifth_release_never_waive_their_lease() {
-    for release in RELEASES {
-        let is_waived = |body| {
-            let (_, mut rest) = messages::decode_address(body).unwrap();
-            messages::decode_sequence(&mut rest).unwrap();
-            messages::decode_append(rest).unwrap().1 == messages::Lease::Waived
-        };
-        let has_waived = bodies_of(release, Kind::RaftAppend, false).into_iter().any(is_waived);
-        assert_eq!(has_waived, release >= "0.5", "{release}");
-    }
 }
 
 /// Replays the whole log of the first node's placement driver. The result must be the map that the node had stored.

@@ -5,9 +5,8 @@ use super::{
     commands::{NewNode, has_values_of, json_lines},
     copy, etcd_json,
     fleet::patient_client,
-    fourth,
-    recorded::RELEASES,
-    release,
+    recorded::since,
+    release, stores,
 };
 use meridian::{
     client::ErrorKind,
@@ -38,10 +37,10 @@ struct Point {
     rows: BTreeMap<String, String>,
 }
 
-/// What the cluster had of which `fourth.py` has made the targets `stores` and `partial`.
+/// What the cluster had of which `steps/backups.py` has made the targets `stores` and `partial`.
 #[derive(Deserialize)]
-struct Fourth {
-    tenant: fourth::Tenant,
+struct Targets {
+    tenant: stores::Tenant,
     partial: Partial,
 }
 
@@ -107,31 +106,41 @@ async fn encrypted_backups_of_the_seventh_release_are_restored() {
     is_restored("0.7", "encrypted --key key").await;
 }
 
+#[tokio::test]
+async fn backups_of_the_eighth_release_are_restored() {
+    is_restored("0.8", "plain").await;
+}
+
+#[tokio::test]
+async fn encrypted_backups_of_the_eighth_release_are_restored() {
+    is_restored("0.8", "encrypted --key key").await;
+}
+
 /// Starts a node beside a copy of the backups of a release.
-fn beside_backups(name: &str) -> (NewNode, Fourth) {
+fn beside_backups(name: &str) -> (NewNode, Targets) {
     let node = NewNode::start(true);
     copy(&release(name).join("backups"), node.folder());
-    let expected = serde_json::from_slice(&fs::read(node.folder().join("fourth.json")).unwrap()).unwrap();
+    let expected = serde_json::from_slice(&fs::read(node.folder().join("stores.json")).unwrap()).unwrap();
     (node, expected)
 }
 
 #[tokio::test]
 async fn a_named_store_is_restored_with_its_users_roles_and_quota() {
-    for name in &RELEASES[3..] {
-        let (node, Fourth { tenant, .. }) = beside_backups(name);
+    for name in since("0.4") {
+        let (node, Targets { tenant, .. }) = beside_backups(name);
         node.ok("backup restore stores --users");
         tenant.is_as_before(&node.etcd_address()).await;
-        assert_eq!(fourth::quota_of_the_tenant(&node.address()), 5 << 20);
+        assert_eq!(stores::quota_of_the_tenant(&node.address()), 5 << 20);
     }
 }
 
 #[test]
 fn a_partial_backup_is_restored_and_names_the_missing_rows() {
-    RELEASES[3..].iter().copied().for_each(is_restored_in_part);
+    since("0.4").for_each(is_restored_in_part);
 }
 
 fn is_restored_in_part(name: &str) {
-    let (node, Fourth { partial, .. }) = beside_backups(name);
+    let (node, Targets { partial, .. }) = beside_backups(name);
     let is_partial = |words: &str| {
         let output = node.command(words).args(["-o", "json", "--deadline", "30s"]).output().unwrap();
         assert_eq!(output.status.code(), Some(8), "{words}: {}", String::from_utf8_lossy(&output.stderr));
@@ -147,6 +156,24 @@ fn is_restored_in_part(name: &str) {
     assert_eq!(values("saved-thirds"), partial.saved);
     is_partial("backup restore partial");
     assert_eq!(values("thirds"), partial.followed);
+}
+
+#[test]
+fn zones_of_leaders_common_names_and_absent_keyspaces_are_restored() {
+    since("0.5").for_each(restore_zoned_and_absent);
+}
+
+fn restore_zoned_and_absent(name: &str) {
+    let node = NewNode::start(false);
+    copy(&release(name).join("backups"), node.folder());
+    node.ok("backup restore zoned --users");
+    assert_eq!(json_lines(&node.ok("keyspace show led -o json"))[0]["leaders_in"], json!(["b"]));
+    assert_eq!(node.ok("kv scan --keyspace led -o plain"), "a\tsaved\n");
+    assert_eq!(stores::common_names("api", &node.address()), json!(["system:api"]));
+
+    let verified = node.command("backup verify absent -o json").output().unwrap();
+    assert_eq!(verified.status.code(), Some(8), "{}", String::from_utf8_lossy(&verified.stderr));
+    assert_eq!(json_lines(&String::from_utf8(verified.stdout).unwrap())[0]["lost"][0]["keyspace"], "unborn");
 }
 
 async fn is_restored(name: &str, target: &str) {

@@ -1,8 +1,8 @@
 //! Commands take the options, end with the exit codes and print the JSON fields that they had in the releases.
 
 use super::{
-    fleet::{PATIENCE, Ports, meridian},
-    recorded::RELEASES,
+    fleet::{PATIENCE, Ports, eventually, meridian},
+    recorded::LAST,
     release,
 };
 use clap::CommandFactory as _;
@@ -110,6 +110,16 @@ pub(crate) fn stdout_of(words: &str, endpoints: &str) -> String {
     succeeds(meridian().args(words.split(' ')).args(["--endpoints", endpoints]))
 }
 
+/// Repeats a command until it succeeds, and returns its standard output.
+pub(crate) async fn eventually_succeeds(words: &str, endpoints: &str) -> String {
+    eventually(PATIENCE, words, || async {
+        let output = meridian().args(words.split(' ')).args(["--endpoints", endpoints]).output().unwrap();
+        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+        if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
+    })
+    .await
+}
+
 pub(crate) fn json_lines(text: &str) -> Vec<Value> {
     text.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
 }
@@ -175,41 +185,12 @@ impl Drop for NewNode {
     }
 }
 
+/// Runs commands of every kind against a new node, in the recorded order. `steps/commands.py` explains `&`.
 #[test]
-fn commands_of_the_second_release_answer_as_before() {
-    tour("0.2");
-}
-
-#[test]
-fn commands_of_the_third_release_answer_as_before() {
-    tour("0.3");
-}
-
-#[test]
-fn commands_of_the_fourth_release_answer_as_before() {
-    tour("0.4");
-}
-
-#[test]
-fn commands_of_the_fifth_release_answer_as_before() {
-    tour("0.5");
-}
-
-#[test]
-fn commands_of_the_sixth_release_answer_as_before() {
-    tour("0.6");
-}
-
-#[test]
-fn commands_of_the_seventh_release_answer_as_before() {
-    tour("0.7");
-}
-
-/// Runs commands of every kind against a new node, in the recorded order. `record.py` explains `&`.
-fn tour(name: &str) {
+fn commands_of_the_last_release_answer_as_before() {
     let node = NewNode::start(false);
     let command = |words: &str| node.command(words);
-    for recorded in recorded(&release(name).join("tour.jsonl")) {
+    for recorded in recorded(&release(LAST).join("tour.jsonl")) {
         let words = recorded.command.trim_start_matches("& ");
         let mut running = command(words).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
         // It waits for these rows.
@@ -223,12 +204,11 @@ fn tour(name: &str) {
 }
 
 #[test]
-fn every_option_of_a_release_is_accepted() {
+fn every_option_of_the_last_release_is_accepted() {
     let mut all = Cli::command();
     all.build();
-    let flags_of = |name: &&str| fs::read_to_string(release(name).join("flags.txt")).unwrap();
-    let lines: String = RELEASES[1..].iter().map(flags_of).collect();
-    assert!(lines.lines().count() > 100, "the list is read");
+    let lines = fs::read_to_string(release(LAST).join("flags.txt")).unwrap();
+    assert!(lines.lines().count() > 90, "the list is read");
     for line in lines.lines() {
         let (path, flags) = line.split_at(line.find(" --").expect("every command has options"));
         let command = path.split(' ').skip(1).fold(&all, |command, name| {

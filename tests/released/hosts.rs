@@ -5,6 +5,7 @@ use super::{
     commands::{has_fields_of, has_values_of, succeeds},
     copy,
     fleet::meridian,
+    recorded::LAST,
     release,
 };
 use serde_json::{Value, json};
@@ -68,10 +69,15 @@ fn a_cluster_that_the_seventh_release_has_deployed_goes_on() {
     goes_on("0.7");
 }
 
+#[test]
+fn a_cluster_that_the_eighth_release_has_deployed_goes_on() {
+    goes_on("0.8");
+}
+
 /// h3 is an ARM machine. The folder of the cluster has a package for each processor.
 #[test]
 fn a_host_gets_the_kept_package_for_its_processor() {
-    let folder = Folder::of("0.7");
+    let folder = Folder::of(LAST);
     let facts = folder.path.join("h3.facts");
     let installed = || {
         let lines = fs::read_to_string(&facts).unwrap();

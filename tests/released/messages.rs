@@ -1,7 +1,7 @@
-//! Messages between nodes and cluster maps that the releases wrote. Today's code must read them, and write them again
-//! byte for byte.
+//! Messages between nodes of the last release, and the cluster maps of all releases. Today's code must read them, and write them
+//! again byte for byte.
 
-use super::recorded::{RELEASES, bodies, bodies_of, is_unchanged, recorded};
+use super::recorded::{LAST, RELEASES, bodies, is_unchanged, recorded};
 use bytes::Bytes;
 use meridian::{
     kv,
@@ -57,11 +57,10 @@ fn requests_of_clients_and_hellos_are_unchanged() {
         let replies = batch::Replies::decode(body).unwrap().items().unwrap();
         batch::Replies::of(&replies).encode_to_vec().into()
     });
-    for release in RELEASES {
-        let hello = Bytes::from(fs::read(recorded(release, "hello.bin")).unwrap());
-        assert_eq!(internal::Hello::decode(hello.clone()).unwrap().protocol_version, PROTOCOL_VERSION);
-        assert_eq!(protobuf::<internal::Hello>(hello.clone()), hello);
-    }
+
+    let hello = Bytes::from(fs::read(recorded(LAST, "hello.bin")).unwrap());
+    assert_eq!(internal::Hello::decode(hello.clone()).unwrap().protocol_version, PROTOCOL_VERSION);
+    assert_eq!(protobuf::<internal::Hello>(hello.clone()), hello);
 }
 
 #[test]
@@ -78,15 +77,12 @@ fn a_partition_that_is_merged_is_read_and_unchanged() {
         restore.feed(snapshot).unwrap();
         restore.finish().unwrap()
     };
-    for release in RELEASES {
-        let states = bodies_of(release, Kind::MergeState, true).into_iter().map(|body| body.slice(8..));
-        let states: Vec<Bytes> = states.filter(|state| !state.is_empty()).collect();
-        assert!(!states.is_empty(), "some were more than a size");
-        for state in states {
-            let store = read(&state);
-            assert_eq!(read(&store.export()).digest(), store.digest());
-            assert!(release != "0.1" || store.export() == state);
-        }
+    let states = bodies(Kind::MergeState, true).into_iter().map(|body| body.slice(8..));
+    let states: Vec<Bytes> = states.filter(|state| !state.is_empty()).collect();
+    assert!(!states.is_empty(), "some were more than a size");
+    for state in states {
+        let store = read(&state);
+        assert_eq!(read(&store.export()).digest(), store.digest());
     }
 }
 
@@ -103,7 +99,7 @@ fn messages_without_a_codec_have_the_expected_lengths() {
     all(Kind::SplitPoint, false, |body| matches!(body.len(), 9 | 17));
     all(Kind::SplitPoint, true, |body| body.len() >= 9 && body[0] <= 1);
     all(Kind::MergeState, false, |body| matches!(body.len(), 16 | 17));
-    all(Kind::Survey, false, |body| body.len() == 8);
+    all(Kind::Survey, false, |body| matches!(body.len(), 8 | 9));
     all(Kind::LeasesEnded, false, |body| !body.is_empty() && body.len().is_multiple_of(8));
 }
 

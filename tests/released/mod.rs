@@ -1,23 +1,25 @@
-//! Checks that data, backups, commands and programs of released versions still work. docs/operate/compatibility.md lists the promises.
+//! Checks that the data of all releases, and the messages, commands and programs of the last one, still work.
+//! docs/operate/compatibility.md lists the promises.
 //!
-//! Each folder has the files that a release wrote, and commands and programs that it accepted. `commits` names the
-//! releases. `record.py` records the files again from the binary of a release, with the modules in `steps`. Unit tests
-//! in `src/` check the messages whose codecs are private, and the log of the placement driver.
+//! Each folder has the files that a release wrote. That of the last release also has its interfaces. `commits` names the releases.
+//! `record.py` records the files from the binary of a release, with the modules in `steps`. Unit tests in `src/` check the messages
+//! whose codecs are private, and the log of the placement driver.
 
 mod backups;
 mod commands;
 mod data;
-mod fifth;
-mod fourth;
 mod hosts;
+mod keyspaces;
+mod losses;
 mod messages;
+mod names;
+mod nodes;
 #[allow(dead_code, unused_qualifications, clippy::all, clippy::large_futures, reason = "they only have to compile")]
 mod programs;
 mod recorded;
-mod seventh;
-mod sixth;
+mod repairs;
 mod start;
-mod third;
+mod stores;
 
 use crate::processes::{etcd_json, fleet};
 use std::{

@@ -1,43 +1,24 @@
-//! Programs that were written for the releases: their examples, and programs that use all of `meridian::client`.
-//! An example that a release left unchanged is only in the folder of the earlier one.
+//! Programs that were written for the last release: its examples, and a program that uses all of `meridian::client`.
 
-#[path = "0.1/examples/basics.rs"]
-mod basics_1;
-#[path = "0.2/examples/basics.rs"]
-mod basics_2;
-#[path = "0.7/examples/leaderboard.rs"]
+#[path = "0.8/examples/basics.rs"]
+mod basics;
+#[path = "0.8/examples/leaderboard.rs"]
 mod leaderboard;
-#[path = "0.2/examples/live_config.rs"]
+#[path = "0.8/examples/live_config.rs"]
 mod live_config;
-#[path = "0.3/examples/live_config.rs"]
-mod live_config_3;
-#[path = "0.7/examples/live_config.rs"]
-mod live_config_7;
-#[path = "0.2/examples/one_worker.rs"]
+#[path = "0.8/examples/one_worker.rs"]
 mod one_worker;
-#[path = "0.3/program.rs"]
-mod program_3;
-#[path = "0.4/program.rs"]
-mod program_4;
-#[path = "0.5/program.rs"]
-mod program_5;
-#[path = "0.6/program.rs"]
-mod program_6;
-#[path = "0.7/program.rs"]
-mod program_7;
-#[path = "0.7/examples/queue.rs"]
+#[path = "0.8/program.rs"]
+mod program;
+#[path = "0.8/examples/queue.rs"]
 mod queue;
-#[path = "0.1/examples/ranges.rs"]
-mod ranges_1;
-#[path = "0.2/examples/ranges.rs"]
-mod ranges_2;
-#[path = "0.7/examples/rate_limiter.rs"]
+#[path = "0.8/examples/ranges.rs"]
+mod ranges;
+#[path = "0.8/examples/rate_limiter.rs"]
 mod rate_limiter;
-#[path = "0.2/examples/services.rs"]
+#[path = "0.8/examples/services.rs"]
 mod services;
-#[path = "0.1/examples/sessions.rs"]
-mod sessions_1;
-#[path = "0.2/examples/sessions.rs"]
-mod sessions_2;
-#[path = "0.2/examples/transactions.rs"]
+#[path = "0.8/examples/sessions.rs"]
+mod sessions;
+#[path = "0.8/examples/transactions.rs"]
 mod transactions;

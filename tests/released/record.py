@@ -1,140 +1,33 @@
 #!/usr/bin/env python3
-"""Makes the files of a release again, from its binary:
+"""Records the files of the latest release, from its binary:
 
     pip install grpcio grpcio-tools
-    tests/released/record.py path/to/meridian tests/released/0.7 path/to/checkout
+    tests/released/record.py path/to/meridian tests/released/0.8 path/to/checkout [PART...]
 
-The checkout is that of the release, by default this one. Its messages are used, and its names of metrics.
+The checkout is that of the release. Its messages are used, and its names of metrics. `PARTS` below names the parts; without a name,
+all are recorded. To record an earlier release, use the script in its checkout.
 
 Three nodes talk to each other through taps that keep every frame (the hidden flag --dial). The cluster goes through
 splits, merges, snapshots, elections and a recovery. Then it is stopped, and its data directories are kept. What a release
-has written never changes, so this runs once per release.
-
-The first release has neither leases nor watches, transactions or users, so these steps are left out for it. The folder
-`steps` has those for what the third and later releases have added.
+has written never changes, so this runs once per release. The folder `steps` has the steps by subject.
 """
-import contextlib, json, os, pathlib, re, shutil, signal, subprocess, sys, tempfile, time
+import contextlib, json, os, pathlib, shutil, signal, subprocess, sys, tempfile, time
 
 sys.dont_write_bytecode = True
 sys.path.insert(0, str(pathlib.Path(__file__).resolve().with_name("steps")))
-import fifth  # noqa: E402
-import fourth  # noqa: E402
-import hosts  # noqa: E402
-import seventh  # noqa: E402
-import sixth  # noqa: E402
-import third  # noqa: E402
+import backups, commands, frames, hosts, keyspaces, losses, names, repairs, stores, transactions  # noqa: E402
+from support import PATIENCE_S, ZONES  # noqa: E402
 from taps import Tap, write_frames  # noqa: E402
 
-ROOT = pathlib.Path(sys.argv[3]).resolve() if len(sys.argv) > 3 else pathlib.Path(__file__).resolve().parents[2]
+if len(sys.argv) < 4:
+    sys.exit(__doc__)
+ROOT = pathlib.Path(sys.argv[3]).resolve()
 NODES = 3
 FIRST_PORT = 27171  # The addresses stand in the recorded data.
 FIRST_ETCD_PORT = 27181
-PATIENCE_S = 60
 # Small, so that a few rows are enough for snapshots, and for followers that need one.
 SETTINGS = ["raft.snapshot_bytes=16KiB", "raft.log_node_bytes=0", "raft.log_keep_bytes=0", "raft.log_bytes_max=16KiB",
             "raft.sleep_after_ms=700"]
-# Commands that only read, or are refused. Their output and exit codes are kept.
-COMMANDS = """
-kv scan --keyspace names -o json
-kv scan --keyspace names -o plain --reverse --limit 5
-kv scan --keyspace ids -o json
-kv scan --keyspace events -o json
-kv scan --keyspace pairs -o json
-kv scan --keyspace names --from g --to p --keys-only -o json
-kv count --keyspace names -o json
-kv count --keyspace names -o plain
-kv get harry --keyspace names -o json
-kv get harry --keyspace names -o plain
-kv get nobody --keyspace names -o json
-kv get harry --keyspace nowhere
-kv get 1000 --keyspace ids
-kv get harry --consistency strong
-kv put harry x --keyspace names --if-absent -o json
-kv cas harry x --keyspace names --if-value y -o json
-kv del nobody --keyspace names --must-exist
-kv scan --from z --to a --keyspace names
-cluster status -o json
-cluster doctor -o json
-node list -o json
-node drain n9
-keyspace list -o json
-keyspace show names -o json
-keyspace show nowhere
-partition list --keyspace names -o json
-partition show harry --keyspace names -o json
-partition why p1 -o json
-""".strip().splitlines()
-# Commands in the order in which they run against one new node. Their exit codes are kept, and the fields that they print.
-# A command that begins with `&` waits for writes: w1 and w2 are written until it has ended.
-TOUR = """
-init --replicas 1 -o json
-keyspace create k -o json
-keyspace create k --partitions 1 -o json
-keyspace create numbers --keys integer --max 100 -o json
-kv put a 1 -o json
-kv put a 2 --return-previous -o json
-kv put a 3 --if-absent -o json
-kv put b 1 --ttl 1h -o json
-kv put a 4 --if-version 7 -o json
-kv put 5 five --keyspace numbers -o json
-kv put 100 x --keyspace numbers -o json
-kv get a -o json
-kv get a -o plain
-kv get nobody -o json
-kv incr n 5 --return-previous -o json
-kv incr a --keyspace nowhere -o json
-kv cas a 5 --if-value 2 --return-previous -o json
-kv cas a --delete --if-value 2 -o json
-kv transact --if-present a --put x=1 --put y=2 --del z -o json
-kv transact --if-absent a --put x=3 -o json
-kv scan -o json
-kv scan --prefix x --reverse --keys-only -o json
-kv count -o json
-kv dump - --format jsonl --prefix a
-kv dump - --format tsv --prefix a
-kv del x -o json
-kv del nobody --must-exist -o json
-kv del --prefix y -o json
-lock job --ttl 5s --wait-max 0s -- printenv LOCK_VERSION
-lock job --ttl 5s -- false
-lease run --ttl 5s --put web/1=here -- true
-& watch --prefix w -o json --limit 2
-& watch w2 -o plain --limit 1
-watch --from ff -o json
-user add shop --read k --write default/s -o json
-user add shop --read k -o json
-user add cook --like shop --expires 90d -o json
-user set shop --read * -o json
-user token shop -o json
-user list -o json
-user revoke shop -o json
-user revoke nobody -o json
-node list -o json
-node drain n1 --dry-run -o json
-node decommission n1 --dry-run -o json
-node resume n1 -o json
-partition split --at m --keyspace k -o json
-partition list --keyspace k -o json
-partition why p1 -o json
-partition why p99 -o json
-partition show a --keyspace k -o json
-partition merge p2 -o json
-partition recover p1 -o json
-keyspace list -o json
-keyspace show k -o json
-keyspace drop k -o json
-keyspace drop nowhere -o json
-cluster status -o json
-cluster doctor -o json
-cluster doctor --if-lost n1 -o json
-cluster upgrade --dry-run -o json
-cluster upgrade -o json
-bench put --seconds 1 --warmup 0 --keys 10 --clients 2 -o json
-bench get --seconds 1 --warmup 0 --keys 10 --clients 2 -o json
-version -o json
-kv get
-kv get a --consistency strong
-""".strip().splitlines()
 
 
 def generated():
@@ -154,21 +47,12 @@ from meridian.v1 import admin_pb2, admin_pb2_grpc, kv_pb2, kv_pb2_grpc  # noqa: 
 
 class Cluster:
     def __init__(self, binary):
-        commands = subprocess.run([binary, "help"], capture_output=True, text=True).stdout
-        self.has_leases = "lease" in commands  # as every release after the first one
-        self.has_backups = "backup" in commands  # as every release after the second one
-        self.has_stores = "deploy" in commands  # as every release after the third one
-        etcd_commands = subprocess.run([binary, "help", "etcd"], capture_output=True, text=True).stdout
-        self.has_imports = "import" in etcd_commands  # as every release after the fourth one
-        self.has_repairs = "access" in etcd_commands  # as every release after the fifth one
-        restore_flags = subprocess.run([binary, "help", "backup", "restore"], capture_output=True, text=True).stdout
-        self.has_revision_jumps = "--revision-jump" in restore_flags  # as every release after the sixth one
         self.settings = list(SETTINGS)
         self.unlisted = 0  # replicas of dropped keyspaces
         self.binary, self.dir = binary, pathlib.Path(tempfile.mkdtemp())
         self.nodes = [None] * NODES
         pairs = [(a, b) for a in range(NODES) for b in range(NODES) if a != b]
-        self.taps = {(a, b): Tap(FIRST_PORT + b).address for a, b in pairs}
+        self.taps = {(a, b): Tap(FIRST_PORT + b) for a, b in pairs}
 
     @staticmethod
     def address(index):
@@ -186,17 +70,11 @@ class Cluster:
         if index > 0 or (self.dir / "node1").exists():
             words += ["--join", ",".join(map(self.address, others))]
         for other in others:
-            words += ["--dial", f"{self.address(other)}={self.taps[index, other]}"]
-        # The placement driver of the third release writes a snapshot, too. The first node keeps its whole log.
-        keeps_logs = self.has_backups and index == 0
-        # From the sixth release on, only a node without snapshots does so.
-        defaults = ("raft.log_", "raft.snapshot_") if self.has_repairs else "raft.log_"
-        for setting in (one for one in self.settings if not (keeps_logs and one.startswith(defaults))):
+            words += ["--dial", f"{self.address(other)}={self.taps[index, other].address}"]
+        # The first node writes no snapshots, so it keeps its whole log.
+        for setting in (one for one in self.settings if not (index == 0 and one.startswith(("raft.log_", "raft.snapshot_")))):
             words += ["--set", setting]
-        if self.has_backups:
-            words += ["--etcd-listen", self.etcd_addresses()[index]]
-        if self.has_imports:
-            words += ["--zone", fifth.ZONES[index]]
+        words += ["--etcd-listen", self.etcd_addresses()[index], "--zone", ZONES[index]]
         log = open(self.dir / f"node{index + 1}.log", "a")
         self.nodes[index] = subprocess.Popen(words, stdout=subprocess.DEVNULL, stderr=log)
 
@@ -223,7 +101,7 @@ class Cluster:
         self.end({index: signal.SIGKILL for index, node in enumerate(self.nodes) if node})
 
     def summary(self, digests):
-        """The fields of `Summary` in `data.rs` that every release has."""
+        """The fields of `Summary` in `nodes.rs`."""
         wall_ms = int(time.time() * 1_000)
         addresses = [self.address(index) for index in range(NODES)]
         return dict(wall_ms=wall_ms, addresses=addresses, digests={str(key): digests[key] for key in sorted(digests)})
@@ -279,11 +157,11 @@ class Cluster:
         # the leases, so its digest changes.
         if sum(map(len, held.values())) not in (wanted, wanted + NODES) or any(len(set(all)) > 1 for all in held.values()):
             return f"{wanted} replicas wanted: {held}"
-        # The open transactions of `accounts` end when the nodes start again, and the leases of `_etcd` are prolonged.
-        names = [space["keyspace"] for space in spaces if not space["keyspace"].startswith(("accounts", "_etcd"))]
+        # The open transactions of `accounts` end when the nodes start again, the leases of `_etcd` are prolonged, and the
+        # hold of the snapshot of `paged` ends.
+        names = [space["keyspace"] for space in spaces if not space["keyspace"].startswith(("accounts", "_etcd", "paged"))]
         known = {partition["partition"] for name in names for partition in self.partitions(name)}
         return {partition: all[0][1] for partition, all in held.items() if partition in known}
-
 
 class Client:
     """One stream of requests through one node."""
@@ -467,32 +345,6 @@ def keep(source, to):
         file.write_bytes(written[:len(written.rstrip(b"\0")) + 64])
 
 
-def flags(binary):
-    """The options of each command, a line each, as the completions for bash list them."""
-    script = subprocess.run([binary, "completions", "bash"], capture_output=True, text=True, check=True).stdout
-    name, lines = None, []
-    # The labels write the hyphen in a name like the space between two commands.
-    hyphenated = set(re.findall(r",(\w+-[\w-]+)\)$", script, re.MULTILINE))
-    for line in map(str.strip, script.splitlines()):
-        if line.startswith("meridian") and line.endswith(")") and "," not in line:
-            name = line[:-1].replace("__subcmd__", " ").replace("__", " ")
-            for word in hyphenated:
-                name = name.replace(word.replace("-", " "), word)
-        elif line.startswith('opts="') and name and " help" not in name:
-            words = [word for word in line[6:-1].split() if word.startswith("--")]
-            lines.append(" ".join([name, *sorted(set(words))]) + "\n")
-            name = None
-    assert len(lines) > 20, lines
-    return "".join(sorted(lines))
-
-
-def launch(binary, words, address, folder):
-    """Starts a command. What follows `--` belongs to another program."""
-    command = [binary, "--endpoints", address, *words.split(" ")]
-    pipes = dict(stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
-    return subprocess.Popen(command, text=True, cwd=folder, **pipes)
-
-
 @contextlib.contextmanager
 def new_node(binary, *options, http="127.0.0.1:0"):
     """Runs one node without data. -> its address, and a folder for files"""
@@ -508,71 +360,55 @@ def new_node(binary, *options, http="127.0.0.1:0"):
         node.wait()
 
 
-def tour(binary, lines, *options):
-    """Runs commands against a new node. -> what they printed"""
-    kept = []
-    with new_node(binary, *options) as (address, folder):
-        for line in lines:
-            command = launch(binary, line.removeprefix("& "), address, folder)
-            while line.startswith("&") and command.poll() is None:
-                for key in ("w1", "w2"):
-                    launch(binary, f"kv put {key} 1", address, folder).communicate(timeout=PATIENCE_S)
-            stdout, stderr = command.communicate(timeout=PATIENCE_S)
-            print(f"{line}: {command.returncode} {stderr.strip()[:200]}")
-            kept.append({"command": line, "code": command.returncode, "stdout": stdout.replace(str(folder), "FOLDER")})
-    return kept
+def write_lines(file, values):
+    file.write_text("".join(json.dumps(value) + "\n" for value in values))
 
 
-def save(cluster, answers, to):
-    """Stops the cluster and keeps what it has written, said and sent."""
-    to.mkdir(exist_ok=True)
-    more_commands, facts = third.fill(cluster) if cluster.has_backups else ([], {})
-    if cluster.has_stores:
-        more_commands += fourth.COMMANDS
-        facts["stores"] = fourth.fill(cluster)
-        answers += fourth.write_batches(cluster, Client(cluster.address(0)), kv_pb2)
-        fourth.send_bundles(Client(cluster.address(0)), kv_pb2)
-    if cluster.has_imports:
-        more_commands += fifth.COMMANDS
-        answers += fifth.increment_with_ttl(cluster, Client(cluster.address(0)), kv_pb2)
-        facts["fifth"] = fifth.fill(cluster, admin_at(cluster.address(0)), admin_pb2)
-    if cluster.has_repairs:
-        more_commands += sixth.COMMANDS
-        facts["sixth"] = sixth.fill(cluster, Client(cluster.address(0)))
-    cluster.healthy()
-    commands = [cluster.run(0, words) for words in COMMANDS + more_commands]
-    token = cluster.ok(0, "user add shop --read names/h --expires 3650d").strip() if cluster.has_leases else None
-    digests = cluster.healthy()
-    if cluster.has_backups:
-        third.leave_transactions_open(cluster, Client(cluster.address(0)), Tap)
-    else:
-        # Two are told to stop, one is not.
-        cluster.end({0: signal.SIGTERM, 1: signal.SIGTERM, 2: signal.SIGKILL})
-    summary = cluster.summary(digests)
-    if token:
-        summary["token"] = token
-    (to / "summary.json").write_text(json.dumps(summary | facts, indent=2) + "\n")
-    (to / "commands.jsonl").write_text("".join(json.dumps(ran) + "\n" for ran in commands))
-    with open(to / "answers.bin", "wb") as file:
+def write_answers(file, answers):
+    """Writes each request and its reply, each after its length."""
+    with open(file, "wb") as opened:
         for message in (message for answer in answers for message in answer):
             body = message.SerializeToString(deterministic=True)
             length = len(body)
             while length >= 128:
-                file.write(bytes([length & 127 | 128]))
+                opened.write(bytes([length & 127 | 128]))
                 length >>= 7
-            file.write(bytes([length]) + body)
+            opened.write(bytes([length]) + body)
+
+
+def save(cluster, answers, to):
+    """Adds the other keyspaces and the stores. Then stops the cluster, and keeps what it has written, said and sent."""
+    client = Client(cluster.address(0))
+    reads_of_the_past, dropped = keyspaces.fill_history_and_quotas(cluster)
+    cluster.ok(0, "keyspace create accounts --split-at g,n")
+    keyspaces.expire_rows(cluster, client)
+    answers += transactions.contend(cluster, client, kv_pb2)
+    facts = dict(dropped=dropped, etcd=stores.fill_default(cluster.etcd_addresses()), stores=stores.fill_tenant(cluster))
+
+    keyspaces.change_replicas(cluster)
+    answers += keyspaces.write_batches(cluster, client, kv_pb2)
+    frames.send_bundles(client, kv_pb2)
+    answers += keyspaces.increment_with_ttl(cluster, client, kv_pb2)
+    reports = keyspaces.report_zones_and_backups(cluster, admin_at(cluster.address(0)), admin_pb2)
+    facts["reports_and_imports"] = reports | stores.fill_import(cluster)
+    facts["folders"] = keyspaces.fill_folders(cluster, client)
+    # A snapshot lasts five minutes, so it begins late.
+    facts["snapshot_token"] = keyspaces.begin_snapshot_scan(cluster, client)
+
+    cluster.healthy()
+    ran = [cluster.run(0, words) for words in commands.COMMANDS + reads_of_the_past]
+    facts["token"] = cluster.ok(0, "user add shop --read names/h --expires 3650d").strip()
+    digests = cluster.healthy()
+    transactions.leave_transactions_open(cluster, client, Tap)
+
+    (to / "summary.json").write_text(json.dumps(cluster.summary(digests) | facts, indent=2) + "\n")
+    write_lines(to / "commands.jsonl", ran)
+    write_answers(to / "answers.bin", answers)
     write_frames(to)
     cluster.keep_data(to / "data")
 
 
-def record_repairs(cluster, to):
-    """Keeps a second cluster, whose nodes were damaged and repaired."""
-    summary = sixth.repair(cluster)
-    cluster.keep_data(to)
-    (to / "summary.json").write_text(json.dumps(summary, indent=2) + "\n")
-
-
-def record(cluster, to):
+def live(cluster, to):
     cluster.form()
     cluster.ok(1, "keyspace create names --split-at g,n")
     cluster.ok(1, "keyspace create ids --keys integer --max 1000 --partitions 2")
@@ -583,11 +419,9 @@ def record(cluster, to):
     cluster.healthy()
     clients = [Client(cluster.address(index)) for index in range(NODES)]
     fill(clients[0])
-    if cluster.has_leases:
-        watch(clients[1])
+    watch(clients[1])
     answers = write_under_a_session(clients[0])
-    if cluster.has_leases:
-        answers += write_what_ends(clients[0])
+    answers += write_what_ends(clients[0])
     read_at_every_level(clients)
     reshape(cluster)
     recover(cluster, clients[0])
@@ -601,47 +435,92 @@ def record(cluster, to):
     save(cluster, answers, to)
 
 
-def main():
-    cluster, to = Cluster(os.path.abspath(sys.argv[1])), pathlib.Path(sys.argv[2]).resolve()
+def append_frames(to, rare):
+    with open(to / "frames.bin", "ab") as file:
+        file.write(rare)
+
+
+def record_data(binary, to):
+    """Begins `frames.bin` anew, so the parts `frames` and `emptied` must follow."""
+    cluster = Cluster(binary)
     try:
-        record(cluster, to)
-        if cluster.has_leases:
-            (to / "flags.txt").write_text(flags(cluster.binary))
-            later = (third.TOUR if cluster.has_backups else []) + (fourth.TOUR if cluster.has_stores else [])
-            later += fifth.TOUR if cluster.has_imports else []
-            later += sixth.TOUR if cluster.has_repairs else []
-            later += seventh.TOUR if cluster.has_revision_jumps else []
-            toured = tour(cluster.binary, TOUR + later, *(["--zone", fifth.ZONES[1]] if cluster.has_imports else []))
-            (to / "tour.jsonl").write_text("".join(json.dumps(ran) + "\n" for ran in toured))
-        if cluster.has_backups:
-            etcd_address = cluster.etcd_addresses()[0]
-            with new_node(cluster.binary, "--etcd-listen", etcd_address) as (address, _folder):
-                third.backups(cluster.binary, address, etcd_address, to / "backups")
-        if cluster.has_stores:
-            fourth.backups(Cluster(cluster.binary), to / "backups")
-            fourth.add_frames_of_a_large_cluster(cluster.binary, to / "frames.bin")
-            hosts.record(cluster.binary, to / "hosts", has_two_processors=cluster.has_revision_jumps)
-        if cluster.has_imports:
-            fifth.add_rare_frames(Cluster(cluster.binary), to / "frames.bin")
-            with new_node(cluster.binary, "--zone", fifth.ZONES[1]) as (address, _folder):
-                fifth.backups(cluster.binary, address, admin_at(address), admin_pb2, to / "backups")
-            http = f"127.0.0.1:{FIRST_PORT + NODES + 1}"
-            with new_node(cluster.binary, http=http) as (address, _folder):
-                source = (ROOT / "src/telemetry/lib.rs").read_text()
-                (to / "metrics.txt").write_text(fifth.metrics(cluster.binary, address, http, source))
-        if cluster.has_repairs:
-            record_repairs(Cluster(cluster.binary), to / "repaired")
-            sixth.add_rare_frames(Cluster(cluster.binary), Client, kv_pb2, to / "frames.bin")
-            sixth.list_names(ROOT, to)
-        if cluster.has_revision_jumps:
-            frames = seventh.lose_partitions(Cluster(cluster.binary), Cluster(cluster.binary), to / "emptied")
-            with open(to / "frames.bin", "ab") as file:
-                file.write(frames)
-            shutil.copy(ROOT / "clients/conformance/keys.json", to)
+        live(cluster, to)
     finally:
-        for node in filter(None, cluster.nodes):
-            node.kill()
+        cluster.kill()
         print(f"logs of the nodes: {cluster.dir}")
+    append_frames(to, frames.heard_so_far())
+
+
+def record_frames(binary, to):
+    rare = frames.of_a_large_cluster(binary) + frames.of_a_conflict(Cluster(binary))
+    Tap.all.clear()
+    append_frames(to, rare + frames.of_a_busy_cluster(Cluster(binary), Client, kv_pb2))
+
+
+def record_emptied(binary, to):
+    append_frames(to, losses.lose_partitions(Cluster(binary), Cluster(binary), to / "emptied"))
+
+
+def record_old_copies(binary, to):
+    losses.keep_old_copies(Cluster(binary), to / "old-copies")
+
+
+def record_repaired(binary, to):
+    cluster = Cluster(binary)
+    summary = repairs.repair(cluster)
+    cluster.keep_data(to / "repaired")
+    (to / "repaired/summary.json").write_text(json.dumps(summary, indent=2) + "\n")
+
+
+def record_backups(binary, to):
+    etcd_address = Cluster.etcd_addresses()[0]
+    with new_node(binary, "--etcd-listen", etcd_address) as (address, _folder):
+        backups.of_moments(binary, address, etcd_address, to / "backups")
+    backups.of_stores(Cluster(binary), to / "backups")
+    with new_node(binary, "--zone", ZONES[1]) as (address, _folder):
+        backups.of_zones(binary, address, admin_at(address), admin_pb2, to / "backups")
+
+
+def record_hosts(binary, to):
+    hosts.record(binary, to / "hosts")
+
+
+def record_commands(binary, to):
+    (to / "flags.txt").write_text(commands.flags(binary))
+    with new_node(binary, "--zone", ZONES[1]) as (address, folder):
+        write_lines(to / "tour.jsonl", commands.tour(binary, address, folder))
+
+
+def record_names(binary, to):
+    http = f"127.0.0.1:{FIRST_PORT + NODES + 1}"
+    with new_node(binary, http=http) as (address, _folder):
+        source = (ROOT / "src/telemetry/lib.rs").read_text()
+        (to / "metrics.txt").write_text(names.metrics(binary, address, http, source))
+    names.list_names(ROOT, to)
+    shutil.copy(ROOT / "clients/conformance/keys.json", to)
+
+
+PARTS = {
+    "data": record_data,
+    "frames": record_frames,
+    "emptied": record_emptied,
+    "old-copies": record_old_copies,
+    "repaired": record_repaired,
+    "backups": record_backups,
+    "hosts": record_hosts,
+    "commands": record_commands,
+    "names": record_names,
+}
+
+
+def main():
+    binary, to = os.path.abspath(sys.argv[1]), pathlib.Path(sys.argv[2]).resolve()
+    parts = [PARTS[name] for name in sys.argv[4:] or PARTS]
+    to.mkdir(exist_ok=True)
+    for record in parts:
+        # A search is quicker without the frames of the earlier clusters.
+        Tap.all.clear()
+        record(binary, to)
 
 
 if __name__ == "__main__":

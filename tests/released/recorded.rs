@@ -1,5 +1,6 @@
 //! Finds the recorded files, for this suite and for the unit tests of the crates that read them.
 
+#![allow(dead_code, reason = "each crate uses a part")]
 #![allow(clippy::unwrap_used, reason = "a test stops at what it did not expect")]
 
 use bytes::{Buf as _, Bytes};
@@ -10,7 +11,14 @@ use std::{
 };
 
 /// The releases with recorded files, the first release first.
-pub(crate) const RELEASES: [&str; 7] = ["0.1", "0.2", "0.3", "0.4", "0.5", "0.6", "0.7"];
+pub(crate) const RELEASES: [&str; 8] = ["0.1", "0.2", "0.3", "0.4", "0.5", "0.6", "0.7", "0.8"];
+/// The only release whose nodes and programs work with today's. So only its messages and interfaces are recorded.
+pub(crate) const LAST: &str = RELEASES[RELEASES.len() - 1];
+
+/// A release, and all later ones.
+pub(crate) fn since(first: &str) -> impl Iterator<Item = &'static str> {
+    RELEASES.into_iter().skip(RELEASES.iter().position(|release| *release == first).unwrap())
+}
 
 /// The path of a file or folder that was recorded from a release.
 pub(crate) fn recorded(release: &str, name: &str) -> PathBuf {
@@ -18,19 +26,14 @@ pub(crate) fn recorded(release: &str, name: &str) -> PathBuf {
     folders.find(|folder| folder.is_dir()).unwrap().join(release).join(name)
 }
 
-/// Bodies of the recorded messages of a kind: the requests, or the replies. There is at least one of each release that
-/// sent the kind.
+/// Bodies of the recorded messages of a kind: the requests, or the replies. There is at least one.
 pub(crate) fn bodies(kind: Kind, reply: bool) -> Vec<Bytes> {
-    // The last kind of each release up to the fifth, which has added none. The sixth has all kinds.
-    let last_kinds = [Kind::LeadershipCheck, Kind::HistoryQuery, Kind::EtcdCall, Kind::EtcdRelay, Kind::EtcdRelay];
-    let without_kind = last_kinds.into_iter().filter(|last| *last < kind).count();
-    // From feature level 4 on, bundles replace these two kinds.
-    let end = if matches!(kind, Kind::LeadershipCheck | Kind::EtcdCall) { 3 } else { RELEASES.len() };
-    RELEASES[without_kind..end].iter().flat_map(|release| bodies_of(release, kind, reply)).collect()
+    bodies_in("frames.bin", kind, reply)
 }
 
-pub(crate) fn bodies_of(release: &str, kind: Kind, reply: bool) -> Vec<Bytes> {
-    let mut rest = Bytes::from(fs::read(recorded(release, "frames.bin")).unwrap());
+/// The same from another file of frames.
+pub(crate) fn bodies_in(file: &str, kind: Kind, reply: bool) -> Vec<Bytes> {
+    let mut rest = Bytes::from(fs::read(recorded(LAST, file)).unwrap());
     let mut bodies = Vec::new();
     while rest.has_remaining() {
         let (length, of_kind, is_reply, _call) = (rest.get_u32(), rest.get_u8(), rest.get_u8(), rest.get_u64());
@@ -39,7 +42,7 @@ pub(crate) fn bodies_of(release: &str, kind: Kind, reply: bool) -> Vec<Bytes> {
             bodies.push(body);
         }
     }
-    assert!(!bodies.is_empty(), "{kind:?}, reply {reply}: none was recorded from {release}");
+    assert!(!bodies.is_empty(), "{kind:?}, reply {reply}: {file} has none");
     bodies
 }
 

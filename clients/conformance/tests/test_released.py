@@ -1,4 +1,4 @@
-"""The clients for Go, TypeScript and Java still have every name and signature that their releases had.
+"""The clients for Go, TypeScript and Java still have every name and signature that their last release had.
 
 `tests/released/*/LANGUAGE.txt` is the `interface.txt` that `install.sh` wrote for a release. Never edit a recorded file
 to make this test pass.

@@ -1,6 +1,6 @@
-"""The package still has everything that its releases had: names, fields, and calls with all their arguments.
+"""The package still has everything that its last release had: names, fields, and calls with all their arguments.
 
-`tests/released/*/python.json` has the public interface of each release. `python tests/test_released.py` prints the one of
+`tests/released/*/python.json` has the public interface of that release. `python tests/test_released.py` prints the one of
 today, to record a new release. Never edit a recorded file to make this test pass.
 """
 
@@ -18,6 +18,9 @@ RECORDS = sorted((Path(__file__).parents[3] / "tests/released").glob("*/python.j
 #: What a program can import. The names in `_core.pyi` that `__init__.py` does not export are internal.
 PUBLIC = ["_async.py", "_errors.py", "_results.py", "_sync.py", "keys.py", "messages.py", "pytest_plugin.py", "testing.py"]
 EXPORTED_CORE = ["Row", "Written", "Session"]
+#: What release 0.9 has removed on purpose: an error has only its `kind`.
+REMOVED_NAMES = {"errors.MeridianError.reason"}
+REMOVED_ARGUMENTS = {"errors.MeridianError.__init__": "reason"}
 
 
 def arguments(function: ast.FunctionDef | ast.AsyncFunctionDef) -> list[list[str | None]]:
@@ -74,6 +77,11 @@ def is_kept(before: list[Any], now: list[Any]) -> bool:
 def test_every_name_and_argument_of_a_release_is_there(record: Path) -> None:
     before, now = json.loads(record.read_text(encoding="utf-8")), interface()
     assert len(before) > 200
+    for name in REMOVED_NAMES:
+        del before[name]
+    for name, removed in REMOVED_ARGUMENTS.items():
+        before[name] = [argument for argument in before[name] if argument[1] != removed]
+
     missing = sorted(name for name in before if name not in now)
     assert not missing
     changed = {name: (was, now[name]) for name, was in before.items() if not is_kept(was, now[name])}

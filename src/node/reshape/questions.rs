@@ -215,3 +215,27 @@ pub(super) async fn ask_holding(node: &Node, of: NodeId, partition: &placement::
 async fn call(node: &Node, of: NodeId, body: Vec<u8>) -> Option<Bytes> {
     node.endpoint.call_while_moving(of, Kind::Survey, body.into(), SURVEY_DEADLINE).await.ok()
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::recorded::bodies_in;
+
+    #[test]
+    fn questions_for_old_copies_and_their_answers_are_unchanged() {
+        const FILE: &str = "old-copies/frames.bin";
+        for mut body in bodies_in(FILE, Kind::Survey, false) {
+            let _partition = body.get_u64();
+            assert_eq!(body.get_u8(), OLD_COPIES);
+            assert_eq!(Wanted::decode(body.clone()).unwrap().encode_to_vec(), body);
+        }
+
+        let mut offers = 0;
+        for body in bodies_in(FILE, Kind::Survey, true) {
+            let holding = Holding::decode(body.clone()).unwrap();
+            assert_eq!(holding.encode_to_vec(), body);
+            offers += holding.offers.len();
+        }
+        assert!(offers > 0);
+    }
+}

@@ -199,14 +199,10 @@ fn read_answer(mut answer: Bytes) -> Option<Answered> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::recorded::{bodies, is_unchanged};
+    use crate::recorded::is_unchanged;
 
     #[test]
     fn calls_of_the_releases_are_read_and_their_answers_unchanged() {
-        for body in bodies(Kind::EtcdCall, false) {
-            Call::received(body).unwrap();
-        }
-        is_unchanged(Kind::EtcdCall, true, |body| write_answer(read_answer(body).unwrap()));
         is_unchanged(Kind::EtcdCalls, false, |body| {
             let List { items, store } = List::decode(body).unwrap();
             for call in &items {

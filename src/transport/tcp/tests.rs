@@ -399,27 +399,31 @@ fn connected_nodes_know_each_others_feature_level() {
 }
 
 #[tokio::test]
-async fn a_node_of_the_first_release_is_refused_when_the_level_has_been_raised() {
-    let recorded = include_bytes!("../../../tests/released/0.1/hello.bin").to_vec();
+async fn a_node_of_the_last_release_is_accepted_and_an_earlier_one_is_refused() {
+    let recorded = include_bytes!("../../../tests/released/0.8/hello.bin").to_vec();
     let hello = internal::Hello::decode(recorded.as_slice()).unwrap();
     let (caller, me) = (NodeId(hello.from), NodeId(hello.to));
     let endpoint = Endpoint::new(me, super::super::memory::MemoryNetwork::new(1).port(me));
     let transport = TcpTransport::new(hello.cluster_id.clone(), me, BTreeMap::new());
-    let server = Arc::new(FrameServer::new(hello.cluster_id, me, endpoint, transport.clone()));
-    let answer = async || {
+    let server = Arc::new(FrameServer::new(hello.cluster_id.clone(), me, endpoint, transport.clone()));
+    let answer = async |hello: Vec<u8>| {
         let (mut ours, theirs) = tokio::io::duplex(1 << 10);
         let server = server.clone();
         env::spawn(async move { server.serve(theirs, || ()).await });
         ours.write_all(&GREETING).await.unwrap();
-        wire::write_message(&mut ours, &recorded).await.unwrap();
-        wire::read_message(&mut ours).await.unwrap()
+        wire::write_message(&mut ours, &hello).await.unwrap();
+        read_hello_reply(&mut ours).await.unwrap()
     };
-    assert!(answer().await.is_empty(), "it would take anything else for an error");
-    assert_eq!(transport.highest_level(caller), Some(Level::FIRST));
-    transport.feature_level().raise(Level::SECOND);
-    let refused = Error::from(v1::Error::decode(answer().await.as_slice()).unwrap());
-    assert_eq!(refused.kind(), ErrorKind::VersionMismatch);
-    assert!(refused.message.starts_with(&format!("{caller} runs an older release")), "{refused}");
+
+    assert_eq!(answer(recorded).await, Ok(Level::LATEST.number()));
+    assert_eq!(transport.highest_level(caller), Some(Level::OLDEST));
+
+    // 0 stands for a hello without the field.
+    for feature_level in [0, hello.feature_level - 1] {
+        let refused = answer(internal::Hello { feature_level, ..hello.clone() }.encode_to_vec()).await.unwrap_err();
+        assert_eq!(refused.kind(), ErrorKind::VersionMismatch);
+        assert!(refused.message.starts_with(&format!("{caller} runs an older release")), "{refused}");
+    }
 }
 
 #[tokio::test]

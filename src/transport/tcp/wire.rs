@@ -222,19 +222,15 @@ mod tests {
     }
 
     #[test]
-    fn frames_of_the_releases_are_unchanged() {
-        // From 0.2 on there is also `HistoryQuery`, which is only sent for the web console.
-        for (release, known) in [("0.1", 18), ("0.2", 21), ("0.3", 23)] {
-            let releases = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/released");
-            let recorded = std::fs::read(releases.join(release).join("frames.bin")).unwrap();
-            let (mut buffer, mut frames) = (BytesMut::from(recorded.as_slice()), Vec::new());
-            while let Some(Incoming::Frame(frame)) = decode_next(&mut buffer).unwrap() {
-                frames.push(frame);
-            }
-            let kinds: std::collections::BTreeSet<Kind> = frames.iter().map(|frame| frame.kind).collect();
-            assert_eq!(kinds.len(), known, "{release}: every kind that it knows");
-            assert!(buffer.is_empty() && encode(false, frames).concat() == recorded);
+    fn frames_of_the_last_release_are_unchanged() {
+        let recorded = include_bytes!("../../../tests/released/0.8/frames.bin");
+        let (mut buffer, mut frames) = (BytesMut::from(recorded.as_slice()), Vec::new());
+        while let Some(Incoming::Frame(frame)) = decode_next(&mut buffer).unwrap() {
+            frames.push(frame);
         }
+        let kinds: std::collections::BTreeSet<Kind> = frames.iter().map(|frame| frame.kind).collect();
+        assert_eq!(kinds.len(), 31, "all kinds of level 8 but `HistoryQuery` and `LongMapChange`");
+        assert!(buffer.is_empty() && encode(false, frames).concat() == recorded);
     }
 
     #[test]

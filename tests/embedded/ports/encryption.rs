@@ -107,7 +107,7 @@ async fn two_processes_of_which_one_uses_tls_never_form_two_clusters() {
 #[tokio::test(start_paused = true)]
 async fn other_protocols_at_the_port_change_nothing() {
     let _time = virtual_time();
-    let recorded = |name: &str| std::fs::read(format!("tests/released/0.1/{name}")).unwrap();
+    let recorded = |name: &str| std::fs::read(format!("tests/released/0.8/{name}")).unwrap();
     let hello = recorded("hello.bin");
     let length = (hello.len() as u32).to_be_bytes();
     let body = [b"meridian".as_slice(), &length, &hello, &recorded("frames.bin")].concat();

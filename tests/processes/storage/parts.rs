@@ -130,7 +130,7 @@ async fn a_node_whose_log_is_not_mounted_casts_no_vote() {
 
 #[tokio::test]
 async fn directories_of_earlier_releases_are_protected_too() {
-    for name in ["0.1", "0.2", "0.3", "0.4", "0.5", "0.6", "0.7"] {
+    for name in ["0.1", "0.2", "0.3", "0.4", "0.5", "0.6", "0.7", "0.8"] {
         let (whole, other) = (release(name).join("data/node1"), release(name).join("data/node2"));
         for part in PARTS {
             assert_refused(&whole, part, None, MISSING).await;

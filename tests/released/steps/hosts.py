@@ -34,7 +34,6 @@ key_file = "backup.key"
 env_file = "backup.env"
 """
 ADDRESSES = ["h1.test", "h2.test", "third.test"]
-PACKAGE = "meridian_amd64.deb"
 # The folder of a release, with a package for each processor.
 PACKAGES = "packages"
 
@@ -52,7 +51,6 @@ def write_inputs(folder, release):
     (folder / "backup.key").write_text("0123456789abcdef" * 4 + "\n")
     (folder / "backup.env").write_text("AWS_REGION=recorded\n")
     (folder / "ssh_config").write_text("# Empty.\n")
-    (folder / PACKAGE).write_text("!<arch>\ndebian-binary\n")
     (folder / "ssh").symlink_to(Path(__file__).resolve().parents[1] / "ssh.sh")
 
 
@@ -71,14 +69,12 @@ def add_a_processor(folder):
     (folder / PACKAGES / "SHA256SUMS").write_text(sums)
 
 
-def record(binary, to, has_two_processors):
+def record(binary, to):
     """Keeps the inputs, the state of the hosts, and `hosts.json`. FOLDER replaces the path of the inputs."""
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name).resolve()
         write_inputs(folder, json.loads(subprocess.check_output([binary, "version", "-o", "json"])))
-        if has_two_processors:
-            add_a_processor(folder)
-        package = PACKAGES if has_two_processors else PACKAGE
+        add_a_processor(folder)
 
         def deploy(words, code=0):
             command = [binary, "deploy", *words.split(" "), "-o", "json"]
@@ -87,13 +83,13 @@ def record(binary, to, has_two_processors):
             assert done.returncode == code, words
             return json.loads(done.stdout or "null")
 
-        printed = {"up": deploy(f"up --file hosts.toml --package {package} --ssh-config ssh_config")}
+        printed = {"up": deploy(f"up --file hosts.toml --package {PACKAGES} --ssh-config ssh_config")}
         (folder / "h2.broken").touch()
         deploy("roll", code=1)
         printed["status"] = deploy("status")
         printed["roll"] = deploy("roll --dry-run")
         shutil.rmtree(to, ignore_errors=True)
-        left_out = shutil.ignore_patterns("meridian-cluster", "ssh", "commands", "*.broken", PACKAGE, PACKAGES)
+        left_out = shutil.ignore_patterns("meridian-cluster", "ssh", "commands", "*.broken", PACKAGES)
         shutil.copytree(folder, to, ignore=left_out)
         for kept in folder.glob("meridian-cluster/release-*"):
             shutil.copytree(kept, to / "meridian-cluster" / kept.name)

@@ -1,15 +1,40 @@
 """Proxies between nodes, with which `record.py` keeps frames and loses some."""
 
+import contextlib
 import socket
 import struct
 import threading
+from collections.abc import Callable
 from typing import ClassVar
+
+from google.protobuf.empty_pb2 import Empty
+from google.protobuf.unknown_fields import UnknownFieldSet
+from support import wait_until
+
+# Selects frames by their kind, whether they are answers, and their body.
+FrameFilter = Callable[[int, bool, bytes], bool]
 
 # A frame: length of the body, kind, whether it is an answer, call; then the body.
 HEAD = struct.Struct(">IBBQ")
 GREETING = b"meridian"
 FRAMES_PER_KIND = 12
 BODY_BYTES_MAX = 8 << 10
+# Kinds of frames.
+RAFT_APPEND = 2
+RAFT_SNAPSHOT = 6
+MAP_CHANGE = 10
+SPLIT_POINT = 14
+SURVEY = 17
+LEADERSHIP_CHECK = 18
+STEP = 23
+CLIENT_REQUESTS = 26
+ETCD_CALLS = 27
+BEAT = 28
+NEWS = 29
+LONG_MAP_CHANGE = 30
+ETCD_RELAY = 31
+MAP_RELAY = 32
+VERIFY = 34
 
 
 def pieces(heard, at):
@@ -39,6 +64,7 @@ class Tap:
     def __init__(self, target):
         self.listener = socket.create_server(("127.0.0.1", 0))
         self.target = target
+        self.callers = []
         self.address = f"127.0.0.1:{self.listener.getsockname()[1]}"
         threading.Thread(target=self.listen, daemon=True).start()
 
@@ -52,8 +78,15 @@ class Tap:
             except OSError:
                 caller.close()
                 continue
+            self.callers.append(caller)
             threading.Thread(target=self.carry, args=(caller, called, heard), daemon=True).start()
             threading.Thread(target=self.carry, args=(called, caller, None), daemon=True).start()
+
+    def disconnect(self):
+        """Ends the open connections. New ones are accepted."""
+        while self.callers:
+            with contextlib.suppress(OSError):
+                self.callers.pop().shutdown(socket.SHUT_RDWR)
 
     @staticmethod
     def carry(source, to, heard):
@@ -106,3 +139,41 @@ def write_frames(to):
     greeting = next(iter(kinds.pop((None, False)).values()))
     (to / "hello.bin").write_bytes(greeting[12:])
     (to / "frames.bin").write_bytes(sample(kinds))
+
+
+def all_frames():
+    """Every frame that was heard, with its kind."""
+    for heard in map(bytes, Tap.all):
+        if heard.startswith(GREETING):
+            yield from ((kind, heard[start:end]) for kind, _, start, end in pieces(heard, 0) if kind is not None)
+
+
+def first_frame(is_wanted: FrameFilter):
+    """Returns a frame that the filter selects, or `None`."""
+    for kind, frame in all_frames():
+        _, _, is_reply, _ = HEAD.unpack_from(frame)
+        if is_wanted(kind, is_reply, frame[HEAD.size :]):
+            return frame
+    return None
+
+
+def has_field(wanted_kind: int, wants_reply: bool, number: int) -> FrameFilter:
+    """Selects the frames whose body is a protobuf message with this field."""
+
+    def is_wanted(kind: int, is_reply: bool, body: bytes) -> bool:
+        if (kind, is_reply) != (wanted_kind, wants_reply):
+            return False
+        return any(field.field_number == number for field in UnknownFieldSet(Empty.FromString(body)))
+
+    return is_wanted
+
+
+def provoke(action: Callable[[], None], filters: list[FrameFilter]) -> bytes:
+    """Repeats an action until each filter has selected a frame. Returns these frames."""
+
+    def act_and_look() -> bool:
+        action()
+        return all(map(first_frame, filters))
+
+    wait_until(f"{action.__name__} sends its frames", act_and_look)
+    return b"".join(map(first_frame, filters))
