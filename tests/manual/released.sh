@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
 # Prints the path of the program of an old release, and builds it if that was not done before.
 #
-#   tests/manual/released.sh 0.1       a release that tests/released/commits names
+#   tests/manual/released.sh 0.8       a release that tests/released/commits names
 #   tests/manual/released.sh COMMIT    any commit
 #
-#   meridian drill --beside "$(tests/manual/released.sh 0.1)"    tests nodes of both releases in one cluster
+#   meridian drill --beside "$(tests/manual/released.sh 0.8)"    tests nodes of both releases in one cluster
 #
 # The programs are in ~/.cache/meridian/released ($XDG_CACHE_HOME), one folder for each commit. They are built without
 # link-time optimization, which would take longer than all the rest.

@@ -1,10 +1,13 @@
 #!/usr/bin/env python3
-"""Takes a real cluster of an old release to this build, back, and up again under load, and checks that it loses nothing.
+"""Takes a real cluster of the last release to this build, back, and up again under load, and checks that it loses nothing.
 
 Three encrypted nodes have users, two of etcd's stores with roles and leases, and a backup. The old program writes rows with a
 token, and two logins write keys at etcd's port. After each stage, every acknowledged write must be there, and the replicas must
 have equal digests while rows expire. At the end the feature level is raised, all nodes are killed, and the backups of both releases
 are restored into new clusters.
+
+With `--feature-level 7`, the cluster is one in which nobody has run `cluster upgrade` after installing the last release. The first
+node of this build must then raise the level by itself, and the way back must stay open.
 
 Everything runs on loopback, in a folder that is removed unless something fails.
 """
@@ -35,7 +38,8 @@ STORES = ("a", "b")
 SEEDED_ROWS = 20_000
 EXPIRING_TTL = timedelta(seconds=5)
 PATIENCE_S = 120
-LEVEL_WITH_VERIFY = 6
+# The level of the last release. No node of this build serves below it.
+LEVEL_OLDEST = 8
 # Each writer must make this many writes after each restart, and ends by itself after the second number.
 WRITES_PER_STEP = 10
 WRITES_MAX = 100_000
@@ -68,9 +72,9 @@ def encoded(text: str) -> str:
 
 
 class Cluster:
-    """Nodes on loopback. `program` runs the commands of the operator."""
+    """Nodes on loopback. `program` runs the commands of the operator. Without `level`, the cluster has its newest."""
 
-    def __init__(self, stack: ExitStack, name: str, program: Path) -> None:
+    def __init__(self, stack: ExitStack, name: str, program: Path, level: int | None = None) -> None:
         self.name = name
         self.program = program
         ports = free_ports(3 * NODES)
@@ -81,7 +85,8 @@ class Cluster:
         stack.callback(self.kill)
         for node in range(NODES):
             self.start(node, program)
-        eventually("the cluster is formed", lambda: self.run("init").returncode == 0)
+        init = "init" if level is None else f"init --feature-level {level}"
+        eventually("the cluster is formed", lambda: self.run(init).returncode == 0)
         self.await_health()
 
     def start(self, node: int, program: Path) -> None:
@@ -107,6 +112,9 @@ class Cluster:
 
     def listed(self, line: str) -> list[Json]:
         return [json.loads(one) for one in self.must(f"{line} -o json").splitlines()]
+
+    def level(self) -> int:
+        return int(self.listed("cluster status")[0]["feature_level"])
 
     def is_ready(self, node: int) -> bool:
         require(self.processes[node].poll() is None, f"a node has ended; see {self.name}{node}.log")
@@ -305,31 +313,34 @@ def check_restore(name: str, new: Path, expected: Expected) -> None:
     print(f"{name} is restored with {len(expected.rows)} rows, its stores and its users", flush=True)
 
 
-def upgrade(old: Path, new: Path) -> None:
+def upgrade(old: Path, new: Path, level: int) -> None:
     subprocess.run([old, "cert", "new", "certs", "127.0.0.1"], check=True, capture_output=True)
     with ExitStack() as stack:
-        cluster = Cluster(stack, "node", old)
+        cluster = Cluster(stack, "node", old, level)
         fill(cluster)
         first = Expected(cluster)
         require(len(first.rows) == SEEDED_ROWS + 1, "the rows are loaded")
         cluster.must("backup create old-backup --users")
         shutil.copytree("old-backup", "continued-backup")
-        level = cluster.listed("cluster status")[0]["feature_level"]
+        require(cluster.level() == level, f"the cluster begins at feature level {cluster.level()}")
         load = Load(stack, cluster, old)
 
         def check(stage: str) -> None:
             load.await_progress()
             check_stage(stage, cluster, first, load)
-            # Release 0.5 lacks the command.
-            if level >= LEVEL_WITH_VERIFY:
-                verify_while_rows_expire(cluster)
+            verify_while_rows_expire(cluster)
+
+        def check_after_restart(stage: str) -> None:
+            # A higher level would end the way back.
+            eventually(f"{stage}: the feature level is {LEVEL_OLDEST}", lambda: cluster.level() == LEVEL_OLDEST)
+            check(stage)
 
         for program in (new, old, new):
-            roll(cluster, program, check)
+            roll(cluster, program, check_after_restart)
+
         cluster.program = new
         cluster.must("cluster upgrade")
-        raised = cluster.listed("cluster status")[0]["feature_level"]
-        check(f"feature level {level} has become {raised}")
+        check(f"feature level {level} has become {cluster.level()}")
         load.end()
         cluster.kill()
         for node in range(NODES):
@@ -347,8 +358,10 @@ def upgrade(old: Path, new: Path) -> None:
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("old", type=Path, help="the program of release 0.5 or later: tests/manual/released.sh builds it")
+    parser.add_argument("old", type=Path, help="the program of the last release: tests/manual/released.sh builds it")
     parser.add_argument("new", type=Path, help="the program of this build")
+    levels = range(LEVEL_OLDEST - 1, LEVEL_OLDEST + 1)
+    parser.add_argument("--feature-level", type=int, choices=levels, default=LEVEL_OLDEST, help="of the cluster at first")
     options = parser.parse_args()
     programs = [options.old.resolve(), options.new.resolve()]
     if not all(os.access(program, os.X_OK) and program.is_file() for program in programs):
@@ -356,7 +369,7 @@ def main() -> int:
     folder = tempfile.mkdtemp(prefix="meridian-upgrade-")
     os.chdir(folder)
     try:
-        upgrade(*programs)
+        upgrade(programs[0], programs[1], options.feature_level)
     except (Failure, subprocess.SubprocessError) as error:
         print(f"FAILED: {error}\nThe logs are in {folder}.", file=sys.stderr)
         return 1
