@@ -8,7 +8,7 @@ use super::{
 use clap::CommandFactory as _;
 use meridian::cli::Cli;
 use serde::Deserialize;
-use serde_json::{Map, Value};
+use serde_json::Value;
 use std::{
     fs,
     path::Path,
@@ -38,6 +38,11 @@ fn recorded(file: &Path) -> Vec<RecordedCommand> {
 }
 
 impl RecordedCommand {
+    /// Checks that a scan has printed the recorded rows, with their versions.
+    fn has_rows_of(&self, printed: &str) {
+        has_values_of(&json_lines(printed).into(), &json_lines(&self.stdout).into(), &self.command);
+    }
+
     /// Checks the exit code and the output. What depends on the node and the time may differ.
     fn is_as_before(&self, output: &Output) {
         let Self { command, code, stdout: before } = self;
@@ -70,14 +75,18 @@ pub(crate) fn answer_as_before(release: &Path, endpoints: &str) {
         if command.contains("-o plain") {
             assert_eq!(now, recorded.stdout, "{command}");
         } else if command.starts_with("kv scan") {
-            let rows = |text: &str| -> Vec<Map<String, Value>> {
-                text.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
-            };
-            let (now, before) = (rows(&now), rows(&recorded.stdout));
-            assert_eq!(now.len(), before.len(), "{command}");
-            let is_same = |(now, before): (&Map<_, _>, Map<_, _>)| before.iter().all(|(name, is)| now[name] == *is);
-            assert!(now.iter().zip(before).all(is_same), "{command}: {now:?}");
+            recorded.has_rows_of(&now);
         }
+    }
+}
+
+/// Repeats the recorded scans of the keyspaces with three replicas that all releases have. They need only two nodes.
+pub(crate) async fn replicated_rows_are_as_before(release: &Path, endpoints: &str) {
+    let all = recorded(&release.join("commands.jsonl"));
+    for keyspace in ["names", "ids", "events"] {
+        let command = format!("kv scan --keyspace {keyspace} -o json");
+        let scan = all.iter().find(|one| one.command == command).unwrap();
+        scan.has_rows_of(&eventually_succeeds(&command, endpoints).await);
     }
 }
 

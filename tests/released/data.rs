@@ -1,5 +1,5 @@
-//! Today's code opens data directories of the releases. All rows, remembered replies and results of commands must be as
-//! before.
+//! Today's code opens the data directories of all releases, and raises their feature level by itself. All rows, remembered replies
+//! and results of commands must be as before.
 
 use super::{
     commands, copy,
@@ -88,8 +88,37 @@ fn data_of(name: &str) -> (TempDir, Summary) {
 
 async fn is_read_completely(name: &str) {
     let (dir, summary) = data_of(name);
-    let nodes = Nodes::start(dir.path(), &summary, summary.etcd.is_some());
+    let mut nodes = Nodes::start(dir.path(), &summary, summary.etcd.is_some());
+    nodes.reach_a_present_level().await;
+    nodes.are_as_before(&summary).await;
+
+    // The next start replays logs that have entries of both levels.
+    nodes.kill();
+    nodes.start_stopped();
     answers_as_before(name, &summary, &nodes).await;
+}
+
+#[tokio::test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
+async fn data_of_all_releases_is_read_while_a_node_is_missing() {
+    // The three nodes have different kinds of files, so they take turns.
+    for (name, missing) in RELEASES.into_iter().zip((0..3).cycle()) {
+        eprintln!("release {name}, without node {}", missing + 1);
+        let (dir, summary) = data_of(name);
+        let mut nodes = Nodes::stopped(dir.path(), &summary, summary.etcd.is_some());
+
+        for _start in 0..2 {
+            nodes.kill();
+            nodes.start_all_but(missing);
+            nodes.reach_a_present_level().await;
+            commands::replicated_rows_are_as_before(&release(name), &nodes.addresses().join(",")).await;
+        }
+
+        // The missing node still has its old map.
+        nodes.start_stopped();
+        nodes.reach_a_present_level().await;
+        answers_as_before(name, &summary, &nodes).await;
+    }
 }
 
 /// Compares all that was recorded with a running cluster, and changes the cluster.

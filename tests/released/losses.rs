@@ -43,8 +43,6 @@ struct Losses {
 struct OldCopies {
     /// The partition of `kept`.
     partition: u64,
-    /// The index of the node that had its last replica.
-    lost: usize,
     /// What `partition recover` has printed for `resumed`.
     recovered: Value,
 }
@@ -154,8 +152,7 @@ async fn old_copies_are_kept_and_recovered() {
         copy(&release(name).join("old-copies"), dir.path());
         let text = fs::read_to_string(dir.path().join("summary.json")).unwrap();
         let copies: OldCopies = serde_json::from_str(&text).unwrap();
-        let mut nodes = Nodes::stopped(dir.path(), &serde_json::from_str(&text).unwrap(), false);
-        nodes.start_all_but(copies.lost);
+        let nodes = Nodes::start(dir.path(), &serde_json::from_str(&text).unwrap(), false);
         let endpoints = nodes.addresses().join(",");
 
         let recover = format!("partition recover p{} --accept-data-loss -o json", copies.partition);

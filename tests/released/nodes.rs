@@ -1,27 +1,27 @@
 //! Runs today's nodes on recorded data directories.
 
 use super::{
-    fleet::{PATIENCE, Ports, meridian},
+    fleet::{PATIENCE, Ports, eventually, meridian},
     keyspaces, stores,
 };
 use meridian::{
     client::Client,
     env::{Clock as _, SystemClock},
     faults::SimulatedFaults,
+    feature::Level,
+    placement::Map,
     proto::internal::{DigestsRequest, internode_client::InternodeClient},
 };
 use serde::Deserialize;
 use serde_json::Value;
 use std::{
     collections::{BTreeMap, BTreeSet},
-    path::Path,
+    fs,
+    path::{Path, PathBuf},
     process::{Child, Command, Stdio},
     time::Duration,
 };
 use tokio::time::{Instant, sleep};
-
-/// Number of nodes whose data was recorded.
-pub(crate) const NODES: usize = 3;
 
 /// The state of a recorded cluster when it was stopped. A field is missing if the release or the cluster did not have its subject.
 #[derive(Deserialize)]
@@ -57,8 +57,9 @@ pub(crate) struct ReportsAndImports {
 
 /// The nodes of a recorded cluster, at new addresses. They are killed when the test ends.
 pub(crate) struct Nodes {
-    starts: Vec<Command>,
-    /// By the index of the node.
+    dir: PathBuf,
+    /// By the index of the node. A node without a recorded directory is lost for good.
+    starts: BTreeMap<usize, Command>,
     running: BTreeMap<usize, Child>,
     ports: Ports,
     etcd_ports: Ports,
@@ -88,11 +89,16 @@ impl Nodes {
 
         let ports = Ports::reserve();
         let etcd_ports = Ports::reserve();
-        let addresses = Vec::from_iter((0..NODES).map(|index| ports.address(index)));
+        let addresses = Vec::from_iter((0..summary.addresses.len()).map(|index| ports.address(index)));
         let moved = Vec::from_iter(summary.addresses.iter().zip(&addresses).map(|(was, is)| format!("{was}={is}")));
 
-        let mut starts = Vec::new();
+        let mut starts = BTreeMap::new();
         for (index, address) in addresses.iter().enumerate() {
+            let data = dir.join(format!("node{}", index + 1));
+            if !data.exists() {
+                continue;
+            }
+
             let mut start = meridian();
             start.args(["start", "--listen", address, "--join", &addresses.join(","), "--dial", &moved.join(",")]);
             if has_store {
@@ -101,24 +107,26 @@ impl Nodes {
             if let Some(recorded) = &summary.reports_and_imports {
                 start.args(["--zone", &recorded.reports.zones[index]]);
             }
-            start.arg("--data").arg(dir.join(format!("node{}", index + 1))).env("MERIDIAN_DRILL_CONTROL", &faults);
+            start.arg("--data").arg(data).env("MERIDIAN_DRILL_CONTROL", &faults);
             start.stdout(Stdio::null());
-            starts.push(start);
+            starts.insert(index, start);
         }
-        Self { starts, running: BTreeMap::new(), ports, etcd_ports }
+        Self { dir: dir.to_owned(), starts, running: BTreeMap::new(), ports, etcd_ports }
     }
 
     /// Starts the nodes that do not run.
     pub(crate) fn start_stopped(&mut self) {
-        (0..NODES).for_each(|index| self.start_node(index));
+        self.start_if(|_| true);
     }
 
     pub(crate) fn start_all_but(&mut self, missing: usize) {
-        (0..NODES).filter(|index| *index != missing).for_each(|index| self.start_node(index));
+        self.start_if(|index| index != missing);
     }
 
-    fn start_node(&mut self, index: usize) {
-        self.running.entry(index).or_insert_with(|| self.starts[index].spawn().unwrap());
+    fn start_if(&mut self, is_wanted: impl Fn(usize) -> bool) {
+        for (index, start) in self.starts.iter_mut().filter(|(index, _)| is_wanted(**index)) {
+            self.running.entry(*index).or_insert_with(|| start.spawn().unwrap());
+        }
     }
 
     pub(crate) fn kill(&mut self) {
@@ -137,6 +145,18 @@ impl Nodes {
 
     pub(crate) fn etcd_address(&self, index: usize) -> String {
         self.etcd_ports.address(index)
+    }
+
+    /// Waits until each running node has saved a map with a level at which it may serve.
+    pub(crate) async fn reach_a_present_level(&self) {
+        for index in self.running.keys() {
+            let file = self.dir.join(format!("node{}/map.bin", index + 1));
+            eventually(PATIENCE, "the saved map has a present level", || async {
+                let level = Map::decode(&fs::read(&file).unwrap()).unwrap().feature_level();
+                if level >= Level::OLDEST { Ok(()) } else { Err(format!("{} has level {level}", file.display())) }
+            })
+            .await;
+        }
     }
 
     /// The digests of all replicas, as pairs of partition and digest. An error while the cluster is not healthy.
