@@ -44,11 +44,8 @@ pub async fn status(access: &Access, address: &str) -> Result<v1::ClusterStatusR
 ///
 /// # Errors
 /// Why it could not be formed.
-pub async fn init(access: &Access, address: &str, replicas: u32) -> Result<v1::InitReply, String> {
-    request(access, address, PATIENCE * 5, |channel| async move {
-        AdminClient::new(channel).init(v1::InitRequest { replicas, ..Default::default() }).await
-    })
-    .await
+pub async fn init(access: &Access, address: &str, message: v1::InitRequest) -> Result<v1::InitReply, String> {
+    request(access, address, PATIENCE * 5, |channel| async move { AdminClient::new(channel).init(message).await }).await
 }
 
 /// Raises the feature level of the cluster.

@@ -8,9 +8,10 @@ use super::{
     network::Network,
     process::{Node, StartCommand, State},
     settings::{Area, Fault, Settings},
+    upgrade,
 };
 use futures_util::future::join_all;
-use meridian_proto::internal::ReplicaDigest;
+use meridian_proto::{internal::ReplicaDigest, v1::InitRequest};
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use serde_json::{Value as Json, json};
 use std::{collections::BTreeMap, fs, path::Path, time::Duration};
@@ -101,8 +102,7 @@ impl Cluster {
                 prefix: network.command_prefix(index),
                 program: settings.binary.clone(),
                 beside: settings.beside.clone(),
-                // The first node forms the cluster, so the cluster begins as one of the other release.
-                runs_beside: settings.beside.is_some() && index % 2 == 0 && index + 1 < settings.nodes,
+                runs_beside: settings.feature_level.is_some() || upgrade::begins_beside(settings, index),
                 arguments,
             };
             let mut node = Node::new(format!("n{}", index + 1), address.clone(), dir, command)?;
@@ -112,13 +112,14 @@ impl Cluster {
         }
         let (may_exit, crashes) = (Vec::new(), Vec::new());
         let mut cluster = Self { nodes, access, network: Some(network), addresses, sync_ms, may_exit, crashes };
-        cluster.form(settings.replicas).await?;
+        cluster.form(settings).await?;
         Ok(cluster)
     }
 
-    async fn form(&mut self, replicas: u32) -> Result<(), Error> {
+    async fn form(&mut self, settings: &Settings) -> Result<(), Error> {
+        let request = InitRequest { replicas: settings.replicas, feature_level: settings.feature_level.unwrap_or(0) };
         let deadline = Instant::now() + FORM_PATIENCE;
-        while let Err(why) = api::init(&self.access, &self.addresses[0], replicas).await {
+        while let Err(why) = api::init(&self.access, &self.addresses[0], request).await {
             if let Some(crash) = self.find_crashes().first() {
                 return Err(Error::NotReady(format!("{} ended at once: {}", crash.node, crash.how)));
             }
@@ -155,24 +156,6 @@ impl Cluster {
         let node = &mut self.nodes[index];
         node.kill()?;
         fs::remove_dir_all(&node.data).map_err(Error::io(node.data.display().to_string()))
-    }
-
-    /// Kills a node, and starts it again with a changed command line. Waits until the cluster is healthy, but no longer than
-    /// `patience`. The inner error says what is wrong then.
-    ///
-    /// # Errors
-    /// When the system refuses.
-    pub async fn restart(
-        &mut self,
-        index: usize,
-        patience: Duration,
-        change: impl FnOnce(&mut StartCommand),
-    ) -> Result<Result<Duration, String>, Error> {
-        let node = &mut self.nodes[index];
-        node.kill()?;
-        change(&mut node.command);
-        node.start()?;
-        Ok(self.wait_healthy(patience).await)
     }
 
     /// Whether a node that is killed loses the data that it has not synced.

@@ -20,7 +20,7 @@
 //! | [`access`], [`strangers`] | certificates and users of a drill with TLS; clients that the cluster must refuse |
 //! | [`nemesis`], `faults`, [`operator`] | installs and heals faults; requests splits, merges and drains from the cluster |
 //! | [`keyspaces`] | drops and creates a keyspace under faults, and judges what the nodes answer then |
-//! | [`run`], `upgrade`, `encrypt` | a run from start to end; the end of an upgrade; encrypts a cluster that began plainly |
+//! | [`run`], `upgrade` | a run from start to end; the beginning and the end of an upgrade |
 //! | [`checks`], [`export`] | checks of the cluster as a whole; the files of a run |
 //!
 //! Invariants:
@@ -33,7 +33,6 @@ pub mod access;
 pub mod api;
 pub mod checks;
 pub mod cluster;
-mod encrypt;
 pub mod export;
 mod faults;
 pub mod keyspaces;

@@ -127,10 +127,7 @@ impl Node {
             command.env_remove(name);
         }
         command.arg("--data").arg(&self.data).env("MERIDIAN_DRILL_CONTROL", &self.orders_file);
-        if !self.command.runs_beside {
-            // So that faults also strike during checks. The other release may not know the setting.
-            command.env("MERIDIAN_VERIFY_EVERY_MS", "2s");
-        }
+        command.env("MERIDIAN_VERIFY_EVERY_MS", "2s"); // So that faults also strike during checks.
         command.env("NO_COLOR", "1"); // The log goes to a file.
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
         // Each node gets a process group of its own, for two reasons. Ctrl-C then reaches only the drill. And if the

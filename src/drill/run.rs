@@ -1,8 +1,7 @@
 //! One run of the drill, from an empty folder to the report:
 //!
 //! 1. Start the cluster, create a keyspace for each workload, and write initial values.
-//! 2. Install and heal faults while the clients of all workloads work. If the cluster began with nodes of another release
-//!    and is to be encrypted, do that now.
+//! 2. Install and heal faults while the clients of all workloads work.
 //! 3. Heal everything. The cluster must become healthy by itself, and the replicas of each partition must become equal.
 //!    Every key is read.
 //! 4. Kill all nodes at once, and start them again, all with the release that is tested. Compare the replicas and read
@@ -16,7 +15,7 @@ use super::{
     access::Access,
     checks::{self, RunFacts},
     cluster::Cluster,
-    encrypt, export,
+    export,
     keyspaces::{self, Keyspaces},
     namespaces::Namespaces,
     nemesis::Nemesis,
@@ -33,7 +32,7 @@ use meridian_client::Client;
 use meridian_env::{Clock as _, SystemClock};
 use meridian_proof::{
     check,
-    gateway::{Gateway, Library, Replaceable, SingleNode},
+    gateway::{Gateway, Library, SingleNode},
     history::{self, Event, Kind, Phase, Process, RunInfo},
     recorder::Recorder,
     report::{CheckedWorkload, Outcome, Report, Requirement},
@@ -87,13 +86,7 @@ pub struct Progress {
 struct Track {
     settings: workload::Settings,
     recorder: Arc<Recorder>,
-    gateways: Vec<Arc<Replaceable>>,
-}
-
-impl Track {
-    fn gateways(&self) -> Vec<Arc<dyn Gateway>> {
-        self.gateways.iter().map(|gateway| Arc::clone(gateway) as Arc<dyn Gateway>).collect()
-    }
+    gateways: Vec<Arc<dyn Gateway>>,
 }
 
 /// A run in progress.
@@ -171,11 +164,16 @@ async fn start_or_connect(settings: &Settings) -> Result<Cluster, Error> {
         true => Network::Namespaces(Namespaces::create(settings.nodes, place)?),
         false => Network::proxies(settings.nodes, place).await?,
     };
-    let access = match settings.tls && !settings.encrypts_later() {
+    let access = match settings.tls {
         true => Access::encrypted(&settings.binary, &export::certificates(&settings.out))?,
         false => Access::plain(),
     };
-    Cluster::start(settings, &export::nodes(&settings.out), network, access).await
+
+    let mut cluster = Cluster::start(settings, &export::nodes(&settings.out), network, access).await?;
+    if settings.feature_level.is_some() {
+        upgrade::begin(&mut cluster, settings, RECOVERY_MAX).await?;
+    }
+    Ok(cluster)
 }
 
 /// The ways on which the clients of a workload reach the cluster. If it has users, the workload becomes one.
@@ -245,11 +243,8 @@ impl Run<'_> {
         workload_settings.clients = settings.clients;
         workload_settings.deadline = DEADLINE;
         workload_settings.page_rows = PAGE_ROWS;
-        // Nodes of older releases refuse such writes, and ignore offsets.
-        if settings.beside.is_none() && !cluster.nodes.is_empty() {
-            workload_settings.across = ACROSS;
-            workload_settings.positions = true;
-        }
+        workload_settings.across = ACROSS;
+        workload_settings.positions = true;
         workload_settings.backups = export::folder(settings, workload).join("backups").to_str().map(str::to_owned);
         let levels = settings.levels.iter().filter(|level| workload != Workload::Register || level.mode.is_strong());
         let levels: Vec<_> = levels.copied().collect();
@@ -259,7 +254,6 @@ impl Run<'_> {
         let recorder = Recorder::new(self.began, Some(Box::new(export::history(settings, workload)?)));
         let loaded = workload::load(&workload_settings, &gateways, &recorder, until).await;
         loaded.map_err(|error| failed("loading")(error.to_string()))?;
-        let gateways = gateways.into_iter().map(|gateway| Arc::new(Replaceable::new(gateway))).collect();
         Ok(Track { settings: workload_settings, recorder, gateways })
     }
 
@@ -304,8 +298,9 @@ impl Run<'_> {
         keyspaces: &mut Keyspaces,
     ) -> Result<(), Error> {
         self.show("running");
-        let start =
-            |track: &Track| workload::start(track.settings.clone(), track.gateways(), Arc::clone(&track.recorder));
+        let start = |track: &Track| {
+            workload::start(track.settings.clone(), track.gateways.clone(), Arc::clone(&track.recorder))
+        };
         let running: Vec<workload::Running> = self.tracks.iter().map(start).collect();
         let faults = async {
             sleep(CALM).await;
@@ -337,43 +332,16 @@ impl Run<'_> {
             never = strangers.run() => never,
             never = keyspaces.run(|| self.is_under_faults()), if self.settings.recreates_keyspaces => never,
         };
-        if !self.settings.encrypts_later() {
-            self.set_phase(Phase::Heal);
-        }
+        self.set_phase(Phase::Heal);
         self.show("healing");
         cluster.heal(Area::ALL)?;
         let recovered = cluster.wait_healthy(RECOVERY_MAX).await;
         self.not_recovered.extend(recovered.err().map(|why| format!("after the last fault: {why}")));
-        if self.settings.encrypts_later() && self.not_recovered.is_empty() {
-            self.encrypt(cluster, strangers).await?;
-            self.set_phase(Phase::Heal);
-        }
         sleep(CALM).await;
         for workload in running {
             workload.stop().await;
         }
         result
-    }
-
-    /// Encrypts the cluster and gives its clients tokens, while they work.
-    async fn encrypt(&mut self, cluster: &mut Cluster, strangers: &mut Strangers) -> Result<(), Error> {
-        self.show("encrypting the cluster");
-        let access = Access::encrypted(&self.settings.binary, &export::certificates(&self.settings.out))?;
-        if let Some(problem) = encrypt::restart_all(cluster, &access, RECOVERY_MAX).await? {
-            self.not_recovered.push(problem);
-            return Ok(());
-        }
-        cluster.access = access;
-        let operator = connect(cluster, &cluster.access).await?;
-        for track in &self.tracks {
-            let workload::Settings { workload, keyspace, .. } = &track.settings;
-            let new = gateways(cluster, &operator, *workload, keyspace).await?;
-            track.gateways.iter().zip(new).for_each(|(gateway, new)| gateway.replace(new));
-        }
-        self.not_recovered.extend(encrypt::refuse_plain_clients(&operator).await.err());
-        *strangers = self.strangers(cluster, &operator).await?;
-        strangers.try_all_nodes().await;
-        Ok(())
     }
 
     /// Whether a fault is installed now, or the drill has none to wait for.
@@ -438,7 +406,7 @@ impl Run<'_> {
         self.show("reading every key");
         let until = Instant::now() + FINAL_MAX;
         let reads = self.tracks.iter().map(|track| {
-            let (settings, gateways) = (track.settings.clone(), track.gateways());
+            let (settings, gateways) = (track.settings.clone(), track.gateways.clone());
             workload::final_reads(settings, gateways, Arc::clone(&track.recorder), until)
         });
         let done = futures_util::future::join_all(reads).await;

@@ -44,7 +44,7 @@ pub enum Fault {
     PowerLoss,
     /// Kills all nodes at the same time with `kill -9`.
     RestartAll,
-    /// Requests splits of partitions. Its name in the first release, and so for ever, is `divide`.
+    /// Requests splits of partitions. Its name on the command line and in histories is `divide`.
     Split,
     /// Requests merges of neighbouring partitions.
     Merge,
@@ -284,6 +284,8 @@ pub struct Settings {
     pub binary: PathBuf,
     /// The program of another release. Some nodes begin with it, and [`Fault::Swap`] changes which.
     pub beside: Option<PathBuf>,
+    /// The feature level with which the other release forms the cluster, on all nodes. `None`: the highest that it knows.
+    pub feature_level: Option<u32>,
 }
 
 impl Settings {
@@ -291,13 +293,6 @@ impl Settings {
     #[must_use]
     pub fn spare_replicas(&self) -> usize {
         (self.replicas as usize).min(self.nodes).saturating_sub(1) / 2
-    }
-
-    /// Whether the cluster begins plainly, and is encrypted when all nodes run the release that is tested. The first
-    /// release knows no TLS.
-    #[must_use]
-    pub const fn encrypts_later(&self) -> bool {
-        self.tls && self.beside.is_some()
     }
 
     /// The command line that repeats this drill.
@@ -334,6 +329,9 @@ impl Settings {
         if let Some(beside) = &self.beside {
             command.push_str(&format!(" --beside {}", beside.display()));
         }
+        if let Some(level) = self.feature_level {
+            command.push_str(&format!(" --feature-level {level}"));
+        }
         command
     }
 
@@ -350,12 +348,8 @@ impl Settings {
     /// When they do not.
     pub fn validate(&self) -> Result<(), Error> {
         let refuse = |why: String| Err(Error::Impossible(why));
-        if self.recreates_keyspaces
-            && (self.workloads.is_empty() || !self.endpoints.is_empty() || self.beside.is_some())
-        {
-            return refuse(
-                "--workload keyspaces needs another workload, and neither --endpoints nor --beside".to_owned(),
-            );
+        if self.recreates_keyspaces && (self.workloads.is_empty() || !self.endpoints.is_empty()) {
+            return refuse("--workload keyspaces needs another workload, and a cluster of the drill's own".to_owned());
         }
         if !self.endpoints.is_empty() {
             let own = self.faults.iter().find(|fault| !fault.is_admin_request());

@@ -11,8 +11,6 @@ use meridian_proto::{
     op::{self, Answer},
     v1,
 };
-use parking_lot::Mutex;
-use std::sync::Arc;
 use tokio::time::Instant;
 
 /// The answer to [`Gateway::lease`].
@@ -30,45 +28,6 @@ pub trait Gateway: Send + Sync + 'static {
 
     /// Grants or renews a lease. `None` if the gateway cannot do that.
     fn lease(&self, request: v1::LeaseRequest, deadline: Instant) -> LeaseAnswer<'_>;
-}
-
-/// A gateway that another one can replace while clients use it.
-pub struct Replaceable(Mutex<Arc<dyn Gateway>>);
-
-impl Replaceable {
-    /// Begins with this gateway.
-    #[must_use]
-    pub fn new(gateway: Arc<dyn Gateway>) -> Self {
-        Self(Mutex::new(gateway))
-    }
-
-    /// Sends all later requests to another gateway.
-    pub fn replace(&self, gateway: Arc<dyn Gateway>) {
-        *self.0.lock() = gateway;
-    }
-
-    fn current(&self) -> Arc<dyn Gateway> {
-        Arc::clone(&self.0.lock())
-    }
-}
-
-impl Gateway for Replaceable {
-    fn node(&self) -> Option<String> {
-        self.current().node()
-    }
-
-    fn execute(&self, request: op::Request, deadline: Instant) -> BoxFuture<'_, Result<Answer, Error>> {
-        let gateway = self.current();
-        Box::pin(async move { gateway.execute(request, deadline).await })
-    }
-
-    fn lease(&self, request: v1::LeaseRequest, deadline: Instant) -> LeaseAnswer<'_> {
-        let gateway = self.current();
-        drop(gateway.lease(request, deadline)?); // a future does nothing before it is polled
-        Some(Box::pin(
-            async move { gateway.lease(request, deadline).expect("the same gateway has just offered it").await },
-        ))
-    }
 }
 
 /// The client library. It finds the leader of each partition and retries failed requests.

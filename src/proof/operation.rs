@@ -299,7 +299,7 @@ pub(crate) fn served_all(parts: impl IntoIterator<Item = Served>) -> Option<Serv
 
 /// How the answer to a strong read of many rows relates to real time. `pages` is its number of answers.
 pub(crate) fn moment_of(reads: &[v1::ReadInfo], pages: usize) -> Moment {
-    // Nodes before release 0.8 say nothing, but one answer of one partition has always been one moment.
+    // One answer of one partition must be one moment, even if the node does not claim it.
     let is_one = pages == 1 && reads.iter().all(|read| read.one_moment || reads.len() == 1 && !read.degraded);
     match is_one {
         true if reads.iter().any(|read| read.moment != 0) => Moment::AtTime,

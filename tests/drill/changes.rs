@@ -63,6 +63,7 @@ async fn start_cluster(ports: &Ports, dir: &TempDir) -> Cluster {
         netns: false,
         binary: env!("CARGO_BIN_EXE_meridian").into(),
         beside: None,
+        feature_level: None,
     };
     let network = Network::Proxies { addresses, links, claims: Vec::new() };
     Cluster::start(&settings, dir.path(), network, Access::plain()).await.unwrap()

@@ -137,7 +137,8 @@ fn promises_are_kept_when_nodes_are_killed_disconnected_and_replaced() {
     let faults = "kill,partition,one-way,ring,divide,merge,drain,replace";
     let what = ["--nodes", "4", "--faults", faults, "--workload", "register,counter,rows,bank"];
     // Here, the program of the other release is the same one.
-    runner.pass(45, &[what.as_slice(), &["--beside", env!("CARGO_BIN_EXE_meridian")]].concat());
+    let beside = ["--beside", env!("CARGO_BIN_EXE_meridian"), "--feature-level", "8"];
+    runner.pass(45, &[what.as_slice(), &beside].concat());
     let (run, events) = runner.history("");
     assert_eq!((run.tool.as_str(), run.workload.as_str(), run.nodes.len()), ("drill", "register", 4));
     assert!(
@@ -248,6 +249,7 @@ fn a_drill_that_cannot_run_ends_with_exit_code_7_and_the_reason() {
         (&["--nodes", "1", "--replicas", "1"], "need --replicas 3"),
         (&["--faults", "kill,swap"], "needs --beside"),
         (&["--workload", "keyspaces"], "needs another workload"),
+        (&["--feature-level", "8"], "--beside"),
         (&["--beside", "no-such-program"], "there is no such program"),
         (&["--endpoints", "127.0.0.1:1"], "127.0.0.1:1"),
         (&["--endpoints", "127.0.0.1:1", "--faults", "divide,replace"], "divide, merge and drain"),

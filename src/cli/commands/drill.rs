@@ -62,7 +62,7 @@ pub struct Drill {
     #[arg(long, value_name = "LIST", value_parser = faults)]
     faults: Option<Faults>,
     /// Workloads to run at the same time: all, or some of register, levels, counter, rows, bank, transfers, transactions, leases,
-    /// watch, history, keyspaces, separated by commas; the last five not with --beside, and keyspaces not with --endpoints
+    /// watch, history, keyspaces, separated by commas; keyspaces not with --endpoints
     #[arg(long, default_value = "all", value_name = "LIST", value_parser = workloads)]
     workload: Workloads,
     /// Number of nodes
@@ -91,6 +91,10 @@ pub struct Drill {
     /// and at the end all nodes run this one
     #[arg(long, value_name = "PROGRAM")]
     beside: Option<PathBuf>,
+    /// With --beside: all nodes begin with the other program, and form a cluster with this feature level. Then some are
+    /// restarted with this program [default: the highest level that the other program knows]
+    #[arg(long, value_name = "LEVEL", requires = "beside", value_parser = clap::value_parser!(u32).range(1..))]
+    feature_level: Option<u32>,
 }
 
 // A new type, because clap reads a plain `Vec` as an argument that can be repeated.
@@ -123,23 +127,6 @@ fn workloads(text: &str) -> Result<Workloads, String> {
 }
 
 impl Drill {
-    /// The workloads to run. A cluster with nodes of an older release is upgraded at the end of the drill, so those that
-    /// need an upgraded one are left out of `all`.
-    fn workloads(&self) -> Result<Vec<Workload>, Failure> {
-        let mut workloads = self.workload.with_history.clone();
-        if self.beside.is_some() && workloads == Workload::ALL {
-            workloads.retain(|workload| !workload.needs_upgrade());
-        }
-        match workloads.iter().find(|workload| self.beside.is_some() && workload.needs_upgrade()) {
-            Some(workload) => {
-                let message =
-                    format!("error: --workload {}: not with --beside, as older nodes cannot do it", workload.name());
-                Err(Failure::Usage(message))
-            }
-            None => Ok(workloads),
-        }
-    }
-
     fn settings(&self, options: &Options, seed: u64, out: PathBuf) -> Result<Settings, Failure> {
         let binary =
             std::env::current_exe().or_else(|error| std::env::args_os().next().map(PathBuf::from).ok_or(error))?;
@@ -164,8 +151,8 @@ impl Drill {
         }
         Ok(Settings {
             faults,
-            workloads: self.workloads()?,
-            recreates_keyspaces: self.workload.has_keyspaces.unwrap_or_else(|| is_own && self.beside.is_none()),
+            workloads: self.workload.with_history.clone(),
+            recreates_keyspaces: self.workload.has_keyspaces.unwrap_or(is_own),
             duration: Duration::from_secs(self.seconds),
             nodes: self.nodes.into(),
             replicas: self.replicas,
@@ -182,6 +169,7 @@ impl Drill {
             binary,
             // Without a folder, the system would search for the program in PATH.
             beside: self.beside.as_ref().map(std::path::absolute).transpose()?,
+            feature_level: self.feature_level,
         })
     }
 }
@@ -416,18 +404,17 @@ mod tests {
     }
 
     #[test]
-    fn keyspaces_are_dropped_only_in_a_cluster_of_the_drill_with_one_release() {
+    fn keyspaces_are_dropped_only_in_a_cluster_of_the_drill() {
         let recreates = |options: &str| settings(&format!("meridian drill{options}")).unwrap().recreates_keyspaces;
-        assert!(recreates("") && recreates(" --workload rows,keyspaces"));
-        assert!(!recreates(" --workload rows") && !recreates(" --beside old") && !recreates(" --endpoints a:1"));
+        assert!(recreates("") && recreates(" --workload rows,keyspaces") && recreates(" --beside old"));
+        assert!(!recreates(" --workload rows") && !recreates(" --endpoints a:1"));
         assert!(settings("meridian drill").unwrap().command().contains(",keyspaces --clients"));
     }
 
     #[test]
-    fn beside_an_older_release_run_only_the_workloads_that_it_knows() {
-        let all = settings("meridian drill --beside old").unwrap().workloads;
-        assert!(!all.is_empty() && !all.iter().any(|workload| workload.needs_upgrade()), "{all:?}");
-        let refused = settings("meridian drill --beside old --workload register,leases");
-        assert!(refused.is_err_and(|why| why.contains("--workload leases")));
+    fn all_workloads_run_beside_another_release_at_the_chosen_level() {
+        let beside = settings("meridian drill --beside /old --feature-level 7").unwrap();
+        assert_eq!(beside.workloads, Workload::ALL);
+        assert!(beside.command().ends_with(" --beside /old --feature-level 7"), "{}", beside.command());
     }
 }

@@ -76,19 +76,13 @@ pub(super) async fn install(
         Fault::IsolateDriver => isolate_leader(cluster, rng, true).await?,
         Fault::ResetLeader => reset_leader(cluster, rng).await,
         Fault::Slow => Ok(slow_down(cluster, victims[0], rng)?),
-        Fault::SlowLinks | Fault::SlowDisks if cluster.nodes.iter().any(|node| node.command.runs_beside) => {
-            Err("the other release may stop working under this fault".to_owned())
-        }
         Fault::SlowLinks => slow_down_links(cluster, all, rng),
         Fault::SlowDisks => Ok(slow_down_disks(cluster, all, rng)?),
         Fault::Stall => Ok(stall(cluster, victims[0], rng)?),
-        Fault::FlipBit => flip_bits(cluster, victims.len(), rng)?,
+        Fault::FlipBit => Ok(flip_bits(cluster, victims.len(), rng)?),
         Fault::Clock => Ok(change_clocks(cluster, rng)?),
         Fault::Split | Fault::Merge | Fault::Drain | Fault::Replace => {
             Err("this has to be requested from the cluster".to_owned())
-        }
-        Fault::DiskNearlyFull if cluster.nodes[victims[0]].command.runs_beside => {
-            Err("the other release may not know this fault".to_owned())
         }
         Fault::DiskNearlyFull => {
             cluster.nodes[victims[0]].change_orders(|orders| orders.disk = Disk::NearlyFull)?;
@@ -116,19 +110,15 @@ fn effect(cluster: &Cluster, nodes: Vec<usize>, what: &str) -> Effect {
     Effect { what: format!("{what} {}", names.join(", ")), outage: nodes.len() == cluster.nodes.len(), nodes }
 }
 
-/// Damages the files of this many nodes, or of all. The other release may not repair its files, so its nodes are left out.
-fn flip_bits(cluster: &Cluster, count: usize, rng: &mut StdRng) -> Result<Result<Effect, Skipped>, Error> {
-    let mut victims: Vec<usize> =
-        (0..cluster.nodes.len()).filter(|index| !cluster.nodes[*index].command.runs_beside).collect();
-    if victims.is_empty() {
-        return Ok(Err("all nodes run the other release".to_owned()));
-    }
+/// Damages the files of this many nodes, or of all.
+fn flip_bits(cluster: &Cluster, count: usize, rng: &mut StdRng) -> Result<Effect, Error> {
+    let mut victims: Vec<usize> = (0..cluster.nodes.len()).collect();
     victims.shuffle(rng);
     if rng.random_bool(0.5) {
         victims.truncate(count);
     }
     victims.iter().try_for_each(|index| damage::flip_bits(&cluster.nodes[*index].data, rng))?;
-    Ok(Ok(Effect { outage: false, ..effect(cluster, victims, "bits flipped in the files of") }))
+    Ok(Effect { outage: false, ..effect(cluster, victims, "bits flipped in the files of") })
 }
 
 fn kill(cluster: &mut Cluster, victims: Vec<usize>, what: &str) -> Result<Effect, Error> {

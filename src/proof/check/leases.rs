@@ -52,12 +52,7 @@ pub fn check(history: &History<'_>) -> CheckResult {
     for (key, ops) in keys {
         check_key(key, &ops, &calm, &mut findings);
     }
-    let is_refused = |op: &&Op<'_>| {
-        let error = op.completion.and_then(|done| done.error.as_ref());
-        op.f() == "lease" && error.is_some_and(|error| error.code == "VERSION_MISMATCH")
-    };
-    findings.count("refused before an upgrade", history.ops.iter().filter(is_refused).count() as u64);
-    findings.result("leases", &["answers while the lease was sure to last", "refused before an upgrade"])
+    findings.result("leases", &["answers while the lease was sure to last"])
 }
 
 /// The times in which leases can end: no operation has failed or stalled for [`GRACE_NS`].

@@ -109,12 +109,6 @@ impl Workload {
         Self::History,
     ];
 
-    /// Whether it does nothing before nodes of the first release have left the cluster, and the upgrade is final.
-    #[must_use]
-    pub const fn needs_upgrade(self) -> bool {
-        matches!(self, Self::Transfers | Self::Transactions | Self::Leases | Self::Watch | Self::History)
-    }
-
     /// Whether all keys have to stay in one partition, which must not be split.
     #[must_use]
     pub const fn needs_one_partition(self) -> bool {
@@ -213,12 +207,11 @@ pub struct Settings {
     /// The probability that a client ignores the reply to a write and repeats the write. The cluster must then
     /// recognize it.
     pub drop_replies: f64,
-    /// The probability that a write of one row is sent as a part of an atomic batch over several partitions. Needs feature
-    /// level 3.
+    /// The probability that a write of one row is sent as a part of an atomic batch over several partitions.
     pub across: f64,
-    /// The probability that such a batch is not atomic. Needs feature level 4.
+    /// The probability that such a batch is not atomic.
     pub separate: f64,
-    /// Whether scans may have an offset or a delimiter. Needs feature level 6.
+    /// Whether scans may have an offset or a delimiter.
     pub positions: bool,
     /// The seed of all random choices.
     pub seed: u64,

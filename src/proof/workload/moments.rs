@@ -12,7 +12,7 @@ use crate::{
     operation::{moment_of, read_options},
 };
 use bytes::Bytes;
-use meridian_base::error::{Error, ErrorKind};
+use meridian_base::error::Error;
 use meridian_proto::{
     op::{self, Answer, Op},
     v1,
@@ -91,9 +91,6 @@ impl Reader {
         let mut pages = 0;
         loop {
             let Answer::Scan(page) = self.send(Op::Scan(scan.clone())).await? else { return Err(op::unknown()) };
-            if is_snapshot && page.reads.iter().any(|read| !read.one_moment) {
-                return Err(Error::new(ErrorKind::VersionMismatch, "the node has ignored the option `snapshot`"));
-            }
             rows.extend(page.rows);
             reads.extend(page.reads);
             pages += 1;
