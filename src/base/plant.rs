@@ -10,7 +10,8 @@
 //! plants a bug in its own thread (`set`), and a process in all its threads (the variable [`VARIABLE`]).
 //!
 //! `P1` to `P20` are numbers in the project's list of bugs. Some are missing because the feature does not exist: some
-//! moves of partitions (P12, P19).
+//! moves of partitions (P12, P19). Others are changes of the kind that `.ci/mutants.py` makes, such as a wrong bound (P11) or a
+//! lookup that finds nothing (P14). Plant no bug of that kind.
 //!
 //! Invariants:
 //! * a release build has no planted bugs;
@@ -144,8 +145,6 @@ bugs! {
 
     // Writes.
 
-    /// A repeated write is applied again.
-    DedupeDisabled = "dedupe-disabled", "P14; TiDB 2.1.7 auto-retry", "counter (applied twice)";
     /// The condition of a repeated write is evaluated again, with the current row.
     RetryJudgedAgain = "retry-judged-again", "jetcd 0.8.2 (failed, and yet applied)", "register (value of a failed cas)";
     /// A repeated write is applied again if the partition no longer has its reply.
@@ -162,12 +161,8 @@ bugs! {
     DeadLockWaiterStays = "dead-lock-waiter-stays", "a queue without a timeout", "recovery after the faults (a free lock is not taken)";
     /// A write whose outcome is unknown is reported as not applied.
     UnknownToldAsNotApplied = "unknown-told-as-not-applied", "P18; openraft's ForwardToLeader, Redis-Raft", "register, counter (a failed write is seen)";
-    /// Conditions of writes are ignored.
-    ConditionIgnored = "condition-ignored", "a check-and-set that does not check", "register (cas)";
     /// If a condition in a batch is not met, the items before it are applied.
     BatchHalfApplied = "batch-half-applied", "Redis-Raft (aborted reads)", "bank (total changes)";
-    /// A transaction does not check whether what it has read has changed.
-    ReadsOfTransactionIgnored = "reads-of-transaction-ignored", "lost updates and write skew (etcd #14370, MongoDB)", "transactions (cycles)";
     /// A replica that catches up skips the last entry of each full batch.
     FullBatchLosesEntry = "full-batch-loses-entry", "etcd #14685 (entries skipped)", "equal replicas, register after a restart";
     /// Versions of rows follow the leader's clock, even if it is set back.
@@ -203,12 +198,8 @@ bugs! {
 
     // Range reads.
 
-    /// The first row that does not fit into a page is missing on the next one.
-    PageSkipsRow = "page-skips-row", "FaunaDB 2.5.4 (records lost at page ends)", "rows (lost row)";
     /// The last row of a page comes again on the next one.
     PageRepeatsRow = "page-repeats-row", "FaunaDB 2.5.4", "rows (row seen twice)";
-    /// A descending scan skips its first row.
-    ReverseSkipsFirst = "reverse-skips-first", "an exclusive bound taken for inclusive", "rows (lost row)";
     /// A scan skips a partition that does not answer, and does not report it.
     ScanSkipsSilently = "scan-skips-silently", "a partial answer that looks whole", "rows (lost row)";
     /// A scan returns rows before the preceding ones have arrived.
@@ -271,8 +262,6 @@ bugs! {
 
     /// Reads of single rows do not check whether the partition still owns the key.
     BoundsIgnoredAtRead = "bounds-ignored-at-read", "P6; TiKV test_stale_peer (reads with an old epoch)", "register (a row that is not there)";
-    /// A page of a scan claims to cover keys that a split has moved to another partition.
-    PageBeyondBounds = "page-beyond-bounds", "P11; a scan that does not look at the epoch between pages", "rows (lost row)";
     /// A new partition after a split does not have the replies of earlier writes.
     ChildWithoutSessions = "child-without-sessions", "a dedupe table that does not go with its rows", "counter (applied twice)";
     /// The log of a partition is purged before the new partition of a split is durable.
@@ -330,8 +319,6 @@ bugs! {
     TornReads = "torn-reads", "release 0.7", "bank (a sum or a count that never existed)";
     /// A read of busy rows takes the earliest time of its partitions.
     MomentOfEarliestPart = "moment-of-earliest-part", "a stale snapshot", "bank (a read without an acknowledged batch)";
-    /// A count adds up pieces of one partition that were read at different moments.
-    CountInPieces = "count-in-pieces", "release 0.5", "bank (a count that never existed)";
     /// A leader with a full disk overlooks that its successor is drained, and a drained leader that its successor is full.
     SuccessorByOneFault = "successor-by-one-fault", "release 0.5", "terms under faults that last";
 }
@@ -459,7 +446,7 @@ mod tests {
     #[test]
     fn one_bug_is_planted_in_one_thread() {
         set(Some(Bug::AckBeforeFsync));
-        assert!(planted(Bug::AckBeforeFsync) && !planted(Bug::DedupeDisabled));
+        assert!(planted(Bug::AckBeforeFsync) && !planted(Bug::VoteNotPersisted));
         assert_eq!(reached(), 1);
         assert!(std::thread::spawn(|| !planted(Bug::AckBeforeFsync)).join().unwrap());
         set(None);

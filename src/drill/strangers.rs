@@ -81,7 +81,7 @@ impl Strangers {
     }
 
     /// Sends a request of each stranger to each node.
-    pub async fn try_all_nodes(&mut self) {
+    async fn try_all_nodes(&mut self) {
         for address in &self.addresses {
             for stranger in &self.strangers {
                 match timeout(PATIENCE, stranger.is_refused(address, &self.keyspace)).await {

@@ -173,7 +173,6 @@ fn provocation(bug: Bug) -> Provocation {
         Bug::EmptyReplicaAnswers => new(15, &[Rows], &[], absence, &["read-without-state"]),
         Bug::MapOfOneNode => new(5, &[Register], &[], first_node_lost, &["locked-out", "keyspace-denied"]),
         Bug::WriteTokenEarly => new(20, &[Levels], &[], slow_links, &["session-went-back"]),
-        Bug::DedupeDisabled => new(5, &[Counter], &[], lost_answers, TWICE),
         Bug::RetryJudgedAgain => {
             new(5, &[Register], &[], lost_answers, &["aborted-read", "not-linearizable", "phantom-"])
         }
@@ -208,10 +207,6 @@ fn provocation(bug: Bug) -> Provocation {
             impatient,
             &["aborted-", "applied-twice", "not-linearizable"],
         ),
-        Bug::ConditionIgnored => new(5, &[Register], &[], nothing, &["not-linearizable", "lost-write", "stale-read"]),
-        Bug::ReadsOfTransactionIgnored => {
-            new(5, &[Transactions], &[], nothing, &["forked-list", "lost-append", "cycle"])
-        }
         Bug::CommitBeforeAllPrepared => new(10, &[Transfers], CUTS, across, HALF),
         Bug::LockedRowRead => new(5, &[Register], &[], across, STALE),
         Bug::VerifySkipsConcurrentRead | Bug::VerifySkipsEarlierRead => {
@@ -249,7 +244,6 @@ fn provocation(bug: Bug) -> Provocation {
         Bug::ChangeReturnsEarly => unreachable!("the drill detects {bug:?}"),
         Bug::TornReads => new(5, &[Transfers], &[], nothing, &["broken-sum", "wrong-count", "not-linearizable"]),
         Bug::MomentOfEarliestPart => new(20, &[Transfers], &[], quiet_partitions, &["not-linearizable"]),
-        Bug::CountInPieces => new(5, &[Bank], &[], nothing, &["wrong-count"]),
         Bug::BatchHalfApplied => new(5, &[Bank], &[], nothing, &["broken-sum"]),
         Bug::FullBatchLosesEntry => new(5, &[Register, Counter], DEATHS, no_snapshots, APART),
         Bug::VersionsGoBack => new(5, &[Register], &["isolate", "transfer", "transfer"], wrong_clocks, &["version"]),
@@ -271,9 +265,7 @@ fn provocation(bug: Bug) -> Provocation {
             rotten_snapshots,
             &["replicas-differ", "phantom-", "not-linearizable", "lost-", "logs-differ"],
         ),
-        Bug::PageSkipsRow => new(15, &[Rows], &[], nothing, &["missing-row"]),
         Bug::PageRepeatsRow => new(5, &[Rows], &[], nothing, &["duplicate-row", "out-of-order"]),
-        Bug::ReverseSkipsFirst => new(5, &[Rows], &[], nothing, &["missing-row"]),
         Bug::ScanSkipsSilently => new(10, &[Rows], CUTS, impatient, &["missing-row"]),
         Bug::BoundsIgnoredAtRead => new(
             10,
@@ -282,7 +274,6 @@ fn provocation(bug: Bug) -> Provocation {
             routers_of_their_own,
             &["lost-", "stale-", "not-linearizable"],
         ),
-        Bug::PageBeyondBounds => new(10, &[Rows], &["divide"], routers_of_their_own, &["missing-row"]),
         Bug::ChildWithoutSessions => new(10, &[Counter], &["divide"], lost_frames, TWICE),
         Bug::ChildForgotten => new(
             20,

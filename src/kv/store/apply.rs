@@ -14,7 +14,6 @@
 //! the same order, so they come to the same state and the same replies.
 
 use super::Store;
-use crate::checks::Failed;
 use crate::codec::copy_span;
 use crate::command::{Entry, Op, Transaction, Write};
 use crate::condition::Condition;
@@ -23,7 +22,6 @@ use crate::reply::{Answer, Committed, Effect, ItemResult, RangeDeletion, Refusal
 use crate::state::State;
 use crate::table::{Expiry, PREFETCH_ROWS_MAX, RowRef};
 use bytes::Bytes;
-use meridian_base::plant::{Bug, planted};
 use meridian_base::{
     invariant,
     key::{Span, Tokens, VERSION_COUNTER_BITS, Version},
@@ -65,15 +63,16 @@ impl Store {
         self.advance(index);
 
         // The next version will be one higher than `last_version`, and must be at least the stamp.
-        let before_stamp = command.stamp.saturating_sub(1);
         let last_version = self.state.last_version;
-        self.state.last_version =
-            if planted(Bug::VersionsGoBack) { before_stamp } else { last_version.max(before_stamp) };
+        self.state.last_version = last_version.max(command.stamp.saturating_sub(1));
         self.entry_ms = command.stamp >> VERSION_COUNTER_BITS;
         self.reply_room = ETCD_REPLY_BYTES_MAX;
+
+        // Rows expire by the entry's stamp, and before its writes, so that all replicas remove the same ones.
         let rows_before = self.state.table.digest();
         self.remove_due(*quota);
 
+        // Finding a row mostly waits for memory, so the rows of several writes are loaded together.
         let mut replies = Vec::with_capacity(command.writes.len());
         let chunks = command.writes.chunks(PREFETCH_ROWS_MAX).zip(fingerprints.chunks(PREFETCH_ROWS_MAX));
         for (writes, fingerprints) in chunks {
@@ -82,9 +81,9 @@ impl Store {
                 Op::Etcd(command) => command.first_key(),
                 _ => None,
             }));
-            replies.extend(
-                writes.iter().zip(fingerprints).map(|(write, fingerprint)| self.apply_write(write, *fingerprint)),
-            );
+            for (write, fingerprint) in writes.iter().zip(fingerprints) {
+                replies.push(self.apply_write(write, *fingerprint));
+            }
         }
 
         self.state.trim_history(last_version);
@@ -104,35 +103,33 @@ impl Store {
         drop(self.take_garbage());
     }
 
+    /// Applies one write. With a session, it takes effect only once, however often it is in the log.
     fn apply_write(&mut self, write: &Write, fingerprint: u64) -> Reply {
         let new_reply = |answer| Reply { answer, replayed: false };
         let Some(session) = &write.session else {
             return new_reply(self.check_owned(write).and_then(|()| self.execute(&write.op)));
         };
-        let now = self.state.last_version;
+
         // This comes before the bounds are checked. A write that was applied here gets its answer even if another
         // partition owns its keys by now, because that partition may not know the answer.
-        if !planted(Bug::DedupeDisabled)
-            && let Some(mut answer) = self.state.sessions.recall(session, fingerprint, now)
-        {
-            if let Op::Single(item) = &write.op
-                && planted(Bug::RetryJudgedAgain)
-                && matches!(self.decide(item), Ok(None))
-            {
-                answer = Ok(Effect::Single(self.not_applied(item)));
-            }
-            let replayed = answer.as_ref().err().is_none_or(Refusal::is_final);
-            return Reply { answer, replayed };
+        let now = self.state.last_version;
+        if let Some(answer) = self.state.sessions.recall(session, fingerprint, now) {
+            return Reply { replayed: is_final(&answer), answer };
         }
+
+        // The session does not remember these refusals, so a retry is checked again.
         let admitted = self.check_owned(write).and_then(|()| self.state.sessions.admit(session, now));
         if let Err(refusal) = admitted {
             return new_reply(Err(refusal));
         }
+
         let mut answer = self.execute(&write.op);
         if let Ok(Effect::DeleteRange(deleted)) = &mut answer {
             deleted.is_part = session.is_part;
         }
-        if answer.as_ref().err().is_none_or(Refusal::is_final) {
+
+        // A passing refusal, such as that of a locked row, is not recorded: the retry may succeed.
+        if is_final(&answer) {
             self.state.sessions.record(session, fingerprint, answer.clone(), self.state.last_version);
         }
         new_reply(answer)
@@ -168,8 +165,11 @@ impl Store {
         if let Some(lock) = self.lock_against(op) {
             return Err(Refusal::Locked(Box::new(lock)));
         }
+
         let before = self.state.last_version;
         let answer = self.execute_unlocked(op);
+
+        // In a store of etcd's API, only a restore changes rows by ordinary writes. Its watches have to learn of that.
         if self.state.extra.is_some() && self.state.last_version > before && !op.items().is_empty() {
             self.note_restored(op.items());
         }
@@ -219,14 +219,12 @@ impl Store {
     fn execute_batch(&mut self, items: &[Item]) -> Answer {
         let Decision { edits, unmet } = self.decide_all(items)?;
         if !unmet.is_empty() {
-            if planted(Bug::BatchHalfApplied) {
-                self.execute_first(items);
-            }
             let items = items.iter().map(|item| self.not_applied(item)).collect();
             return Ok(Effect::Batch { applied: false, items });
         }
         let edits = edits?;
-        // A touched row keeps its version.
+
+        // All rows get the same version. A touched row keeps its own, so a batch of touches needs none.
         let only_touches = !edits.is_empty() && edits.iter().all(|edit| matches!(edit, Edit::Touch(..)));
         let version = if only_touches { self.state.last_version } else { self.next_version() };
         Ok(Effect::Batch { applied: true, items: self.execute_edits(items, edits, version) })
@@ -235,16 +233,14 @@ impl Store {
     /// As [`Self::execute_batch`], if what the transaction has read has not changed.
     fn execute_transaction(&mut self, transaction: &Transaction) -> Answer {
         let State { bounds, table, .. } = &self.state;
-        let mut failed = match planted(Bug::ReadsOfTransactionIgnored) {
-            true => Failed::default(),
-            false => transaction.checks.failed(bounds, table),
-        };
+        let mut failed = transaction.checks.failed(bounds, table);
         let Decision { edits, unmet } = self.decide_all(&transaction.items)?;
         failed.items = unmet;
         if !failed.is_empty() {
             return Ok(Effect::Transaction(Box::new(Err(failed))));
         }
         let edits = edits?;
+
         let version = self.next_version();
         let items = self.execute_edits(&transaction.items, edits, version);
         Ok(Effect::Transaction(Box::new(Ok(Committed { version, items }))))
@@ -252,11 +248,14 @@ impl Store {
 
     /// Decides what all items will do.
     pub(super) fn decide_all<'a>(&self, items: &'a [Item]) -> Result<Decision<'a>, Refusal> {
+        // Each item is decided on the rows as they are now, so two items must not have the same row.
         let mut keys: Vec<&Bytes> = items.iter().map(|item| &item.key).collect();
         keys.sort_unstable();
         if let Some(pair) = keys.windows(2).find(|pair| pair[0] == pair[1]) {
             return Err(Refusal::KeyRepeated { key: Bytes::copy_from_slice(pair[0]) });
         }
+
+        // This goes on after a refusal, because the answer names all conditions that do not hold.
         let mut edits = Ok(Vec::with_capacity(items.len()));
         let mut unmet = Vec::new();
         for (at, item) in (0..).zip(items) {
@@ -274,18 +273,9 @@ impl Store {
         items.iter().zip(edits).map(|(item, edit)| self.execute_edit(item, edit, version)).collect()
     }
 
-    /// Executes the items before the first one that cannot be applied: a planted bug.
-    fn execute_first(&mut self, items: &[Item]) {
-        for item in items {
-            let Ok(Some(edit)) = self.decide(item) else { return };
-            let version = self.next_version();
-            self.execute_edit(item, edit, version);
-        }
-    }
-
     /// Checks the condition of an item. Returns what the item will do to its row; `None` if the condition does not
     /// hold.
-    fn decide<'a>(&self, item: &'a Item) -> Result<Option<Edit<'a>>, Refusal> {
+    pub(super) fn decide<'a>(&self, item: &'a Item) -> Result<Option<Edit<'a>>, Refusal> {
         // Finding the row is most of the cost of a plain write, and storing it finds it again. So a write that does not
         // depend on the row skips this.
         let needs_row = item.condition != Condition::Any
@@ -294,9 +284,10 @@ impl Store {
                 Action::Put { .. } | Action::PutFor { .. } | Action::Delete { must_exist: false }
             );
         let row = if needs_row { self.state.table.get(&item.key) } else { None };
-        if !item.condition.holds(row.as_ref()) && !planted(Bug::ConditionIgnored) {
+        if !item.condition.holds(row.as_ref()) {
             return Ok(None);
         }
+
         let expiry = |lifetime: &Lifetime| Expiry {
             at_ms: self.entry_ms.saturating_add(lifetime.ms.max(1)),
             lease: lifetime.lease,
@@ -325,9 +316,10 @@ impl Store {
         }))
     }
 
-    fn execute_edit(&mut self, item: &Item, edit: Edit<'_>, version: Version) -> ItemResult {
+    pub(super) fn execute_edit(&mut self, item: &Item, edit: Edit<'_>, version: Version) -> ItemResult {
         invariant!(self.state.bounds.check(&item.key).is_ok(), "a partition writes only keys that it owns");
         invariant!(self.lock_against_item(item).is_none(), "a locked row is not written");
+
         let table = &mut self.state.table;
         let previous = if item.return_previous { table.get(&item.key).as_ref().map(RowRef::to_row) } else { None };
         let (existed, number) = match edit {
@@ -358,17 +350,20 @@ impl Store {
 
     fn delete_range(&mut self, span: &Span, tokens: Option<Tokens>, versioned: bool) -> Answer {
         let part = self.state.bounds.part(span, tokens, false)?;
-        // With equal versions, the order of changes would not be known to those who watch them. So a deletion from before
-        // feature level 2 takes a version as well if there is a hold.
+
+        // Only old log entries are not `versioned`. Even they take a version if there is a hold, because watchers could not
+        // order changes with equal versions.
         let takes_version = versioned || self.state.extra.is_some();
         // Without a version of its own, it still happens after everything that was read until now.
         let version = if takes_version { self.next_version() } else { self.state.last_version + 1 };
+
         let table = &mut self.state.table;
         let count = match part.filter {
             _ if part.span.is_empty() => 0,
             None => table.remove_all(&part.span, version),
             Some(_) => table.remove_some(&part.span, |key| part.contains(key), version),
         };
+
         // Copied, because sessions remember answers: a slice would keep the whole log entry in memory.
         let covered = copy_span(&part.span);
         Ok(Effect::DeleteRange(Box::new(RangeDeletion { count, covered, covered_tokens: part.tokens, is_part: false })))
@@ -378,6 +373,11 @@ impl Store {
         self.state.last_version = self.state.last_version.checked_add(1).expect("versions last until the year 2527");
         self.state.last_version
     }
+}
+
+/// Whether a retry of the write must get the same answer.
+fn is_final(answer: &Answer) -> bool {
+    answer.as_ref().err().is_none_or(Refusal::is_final)
 }
 
 /// The value as a decimal number; `None` if it is not one.

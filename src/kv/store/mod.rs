@@ -14,6 +14,7 @@
 //! | `etcd/` | answers and applies the requests of etcd's API |
 //! | `scrub` | finds rows that have changed in memory |
 //! | `stopped` | prepares the rows of a cluster that does not run for a backup |
+//! | `planted` | makes mistakes on purpose, when a test asks for it |
 //! | this one | reads single rows, takes and restores snapshots |
 
 mod apply;
@@ -26,6 +27,7 @@ mod groups;
 mod locks;
 mod offset;
 mod past;
+mod planted;
 mod reshape;
 mod scan;
 mod scrub;

@@ -8,7 +8,6 @@ use crate::bounds::{NotOwned, Part};
 use crate::table::StoredRow;
 use bytes::Bytes;
 use meridian_base::key::{Layout, Span, Tokens, Version, successor};
-use meridian_base::plant::{Bug, planted};
 use std::ops::ControlFlow::{Break, Continue};
 
 /// Most rows that are looked at for one page, whatever its limits are. Writers wait while a page is read, so this
@@ -17,9 +16,6 @@ pub const SCAN_EXAMINED_MAX: u64 = 65_536;
 
 /// Counting this many rows takes about as long as reading one.
 pub(super) const COUNTED_PER_VISIT: u64 = 1_024;
-
-/// Rows in a piece of a count, if [`Bug::CountInPieces`] is planted.
-const PLANTED_PIECE_ROWS: u64 = 2;
 
 /// Which rows to read.
 #[derive(Clone, Debug)]
@@ -95,24 +91,26 @@ impl Store {
     /// When the leading edge, or every requested token, lies in another partition.
     pub fn scan(&self, spec: &ScanSpec, mut take: impl FnMut(ScannedRow<'_>)) -> Result<Page, NotOwned> {
         let part = self.state.bounds.part(&spec.span, spec.tokens, spec.reverse)?;
-        let covered = if planted(Bug::PageBeyondBounds) { spec.span.clone() } else { part.span.clone() };
-        let mut page = Page::empty(covered, part.tokens);
+        let mut page = Page::empty(part.span.clone(), part.tokens);
         if part.span.is_empty() {
             return Ok(page);
         }
-        if spec.count_only && planted(Bug::CountInPieces) {
-            return self.scan(&ScanSpec { count_only: false, rows_max: PLANTED_PIECE_ROWS, ..spec.clone() }, take);
-        }
+
+        // The tree counts a span without reading it. It knows nothing of tokens, so a filter needs a look at each key.
         if spec.count_only && part.filter.is_none() {
             page.count = self.count_rows(&part.span);
             page.examined = page.count / COUNTED_PER_VISIT;
             return Ok(page);
         }
-        let wanted = if part.filter.is_none() { spec.rows_max as usize } else { usize::MAX };
-        let rows = self.state.table.scan_first(&part.span, !spec.keys_only && !spec.count_only, wanted);
+
+        // The table loads rows ahead, and is told how many will be read. With a filter, that number is unknown.
+        let with_values = !spec.keys_only && !spec.count_only;
+        let expected_rows = if part.filter.is_none() { spec.rows_max as usize } else { usize::MAX };
+        let rows = self.state.table.scan_first(&part.span, with_values, expected_rows);
+
+        // A page that stops at a limit covers less than the part, so that the next page begins with the first row left.
         let stopped_after = if spec.reverse {
-            let rows = rows.rev().skip(usize::from(planted(Bug::ReverseSkipsFirst)));
-            page.fill(spec, &part, rows, &mut take)
+            page.fill(spec, &part, rows.rev(), &mut take)
         } else {
             page.fill(spec, &part, rows, &mut take)
         };
@@ -151,7 +149,9 @@ impl Page {
         if self.count == spec.rows_max.max(1) || (bytes > spec.bytes_max && self.count > 0 && !spec.count_only) {
             return false;
         }
-        (self.count, self.bytes) = (self.count + 1, bytes);
+
+        self.count += 1;
+        self.bytes = bytes;
         true
     }
 
@@ -181,15 +181,18 @@ impl Page {
             if self.examined == SCAN_EXAMINED_MAX {
                 return Break(last);
             }
+
             if part.contains(key) {
                 let value_bytes = if spec.keys_only { 0 } else { row.value_len() };
                 if !self.add(spec, key.len() + value_bytes) {
-                    return Break(if planted(Bug::PageSkipsRow) { Some(key) } else { last });
+                    return Break(last);
                 }
                 if !spec.count_only {
                     take(ScannedRow { row, keys_only: spec.keys_only });
                 }
             }
+
+            // The page also covers the rows that the filter leaves out. Otherwise a page without rows would make no progress.
             self.examined += 1;
             last = Some(key);
             Continue(())

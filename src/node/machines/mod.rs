@@ -196,7 +196,7 @@ impl PartitionMachine {
     /// Applies writes, and wakes those who wait for changes or locks of the same keys.
     fn apply_writes(&mut self, index: u64, entry: &kv::Entry) -> Vec<kv::Reply> {
         let before = self.store.last_version();
-        let replies = self.store.apply(index, entry);
+        let replies = self.store.apply_with_planted_bug(index, entry);
         if !self.watchers.is_empty() {
             // A transaction can commit below `before`. And its end makes the changes final that came after its lock.
             self.watchers.changed(self.store.changed_after(before).chain(self.store.released().into_iter().flatten()));
