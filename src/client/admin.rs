@@ -22,6 +22,8 @@ const IN_MAP_MAX: Duration = Duration::from_secs(2);
 
 /// Commands that manage the cluster. Made by [`Client::admin`].
 ///
+/// They also work in a cluster whose feature level is too low for all other calls, so that it can be upgraded.
+///
 /// Messages of the gRPC API come and go as they are; `proto/meridian/v1/admin.proto` describes their fields.
 ///
 /// ```no_run
@@ -50,8 +52,7 @@ impl Admin {
         Self { client, deadline, shares_connection: false }
     }
 
-    /// Limits each command to this time, even if that is less than other programs get.
-    #[doc(hidden)]
+    /// Limits each command to this time. By default a command has the deadline of the client, and at least 10 s.
     pub fn within(self, deadline: Duration) -> Self {
         Self { deadline, ..self }
     }
@@ -156,7 +157,7 @@ impl Admin {
     ///
     /// # Errors
     /// `PERMISSION_DENIED` unless this client may do everything; `INVALID_FIELD` if the user has changed in the meantime;
-    /// `NO_QUORUM`; `VERSION_MISMATCH` if the cluster has not finished the upgrade to this release.
+    /// `NO_QUORUM`.
     pub async fn set_user(&self, request: v1::SetUserRequest) -> Result<v1::SetUserReply, Error> {
         self.call(Unary::new("Admin/SetUser", &request).with_timeout()).await
     }
@@ -166,7 +167,7 @@ impl Admin {
     ///
     /// # Errors
     /// `INVALID_FIELD` if a node has no certificate or is out of contact, or a client was connected without TLS in the last
-    /// minute; `VERSION_MISMATCH` if the cluster needs `meridian cluster upgrade` first.
+    /// minute.
     pub async fn require_tls(&self, anyway: bool) -> Result<bool, Error> {
         let reply: v1::RequireTlsReply =
             self.call(Unary::new("Admin/RequireTls", &v1::RequireTlsRequest { anyway })).await?;
@@ -180,12 +181,8 @@ impl Admin {
     /// `KEYSPACE_EXISTS` if there is one with other settings; `NAME_INVALID`; `INVALID_FIELD`.
     pub async fn create_keyspace(&self, request: v1::CreateKeyspaceRequest) -> Result<v1::CreateKeyspaceReply, Error> {
         let until = Instant::now() + self.deadline;
-        let mut reply: v1::CreateKeyspaceReply =
+        let reply: v1::CreateKeyspaceReply =
             self.call(Unary::new("Admin/CreateKeyspace", &request).with_timeout().repeat(Repeat::Reluctantly)).await?;
-        if !request.leaders_in.is_empty() && reply.keyspace.as_ref().is_some_and(|made| made.leaders_in.is_empty()) {
-            let warning = "the node has not confirmed the zones of the leaders; releases before 0.5 ignore them";
-            reply.warnings.push(warning.to_owned());
-        }
         self.wait_until_in_map(&request.name, until).await;
         Ok(reply)
     }
@@ -270,7 +267,7 @@ impl Admin {
     /// all nodes are done. With `repair`, also nodes that are set to only report damage repair it.
     ///
     /// # Errors
-    /// `INVALID_FIELD` if `run` is 0; `VERSION_MISMATCH` from a node before release 0.6.
+    /// `INVALID_FIELD` if `run` is 0.
     pub async fn verify_cluster(&self, run: u64, repair: bool) -> Result<v1::VerifyClusterReply, Error> {
         self.call(Unary::new("Admin/VerifyCluster", &v1::VerifyClusterRequest { run, repair })).await
     }
@@ -315,7 +312,7 @@ impl Admin {
     /// that has the name now stays.
     ///
     /// # Errors
-    /// `VERSION_MISMATCH` if the node runs an older release; `OUTCOME_UNKNOWN` if the connection was lost during the call.
+    /// `OUTCOME_UNKNOWN` if the connection was lost during the call.
     pub async fn purge_keyspace(&self, name: &str) -> Result<u32, Error> {
         let call =
             Unary::new("Admin/PurgeKeyspace", &v1::PurgeKeyspaceRequest { name: name.to_owned() }).with_timeout();
@@ -343,8 +340,7 @@ impl Admin {
     /// Changes the quota of a keyspace or a user, and waits until every node in contact has the change.
     ///
     /// # Errors
-    /// `PERMISSION_DENIED` unless this client may do everything; `KEYSPACE_UNKNOWN`, `INVALID_FIELD`; `VERSION_MISMATCH`
-    /// before `meridian cluster upgrade`.
+    /// `PERMISSION_DENIED` unless this client may do everything; `KEYSPACE_UNKNOWN`, `INVALID_FIELD`.
     pub async fn set_quota(&self, request: v1::SetQuotaRequest) -> Result<v1::Quota, Error> {
         let reply: v1::SetQuotaReply = self.call(Unary::new("Admin/SetQuota", &request).with_timeout()).await?;
         Ok(reply.quota.unwrap_or_default())
@@ -354,8 +350,7 @@ impl Admin {
     /// Returns the revision afterwards.
     ///
     /// # Errors
-    /// `PERMISSION_DENIED` unless this client administers the keyspace `_etcd`; `INVALID_FIELD` from 2^53 on; `VERSION_MISMATCH`
-    /// before `meridian cluster upgrade`.
+    /// `PERMISSION_DENIED` unless this client administers the keyspace `_etcd`; `INVALID_FIELD` from 2^53 on.
     pub async fn advance_etcd(&self, revision: u64) -> Result<u64, Error> {
         let request = v1::AdvanceEtcdRequest { revision };
         let reply: v1::AdvanceEtcdReply = self.call(Unary::new("Admin/AdvanceEtcd", &request).with_timeout()).await?;
@@ -367,10 +362,6 @@ impl Admin {
     /// # Errors
     /// The same, and `NOT_INITIALIZED` if there is no such store.
     pub async fn advance_etcd_store(&self, keyspace: &str, revision: u64) -> Result<u64, Error> {
-        // Older nodes have only that call.
-        if keyspace == meridian_placement::ETCD_KEYSPACE {
-            return self.advance_etcd(revision).await;
-        }
         let request = v1::AdvanceEtcdStoreRequest { keyspace: keyspace.to_owned(), revision };
         let reply: v1::AdvanceEtcdReply =
             self.call(Unary::new("Admin/AdvanceEtcdStore", &request).with_timeout()).await?;
@@ -398,7 +389,7 @@ impl Admin {
     /// As [`Self::set_user`]. With `etcd`, it also sets the store and the roles of the user.
     ///
     /// # Errors
-    /// The same, and `VERSION_MISMATCH` before `meridian cluster upgrade`.
+    /// The same.
     pub async fn set_etcd_user(
         &self,
         change: v1::SetUserRequest,
@@ -422,7 +413,7 @@ impl Admin {
     /// Lists the quotas that this client may know of, with their use.
     ///
     /// # Errors
-    /// `UNREACHABLE`; `VERSION_MISMATCH` if the node runs an older release.
+    /// `UNREACHABLE`.
     pub async fn quotas(&self) -> Result<Vec<v1::Quota>, Error> {
         let reply: v1::ListQuotasReply = self.call(Unary::new("Admin/ListQuotas", &v1::ListQuotasRequest {})).await?;
         Ok(reply.quotas)
@@ -487,7 +478,7 @@ impl Admin {
     /// Changes the settings of a keyspace: how long it remembers replaced rows.
     ///
     /// # Errors
-    /// `KEYSPACE_UNKNOWN`, `INVALID_FIELD`; `VERSION_MISMATCH` before `meridian cluster upgrade`.
+    /// `KEYSPACE_UNKNOWN`, `INVALID_FIELD`.
     pub async fn alter_keyspace(&self, request: v1::AlterKeyspaceRequest) -> Result<v1::AlterKeyspaceReply, Error> {
         self.call(Unary::new("Admin/AlterKeyspace", &request).with_timeout().repeat(Repeat::IfNotExecuted)).await
     }
@@ -498,8 +489,7 @@ impl Admin {
     /// The number of `default` also holds for leases, and for keyspaces that are created without a number later.
     ///
     /// # Errors
-    /// `KEYSPACE_UNKNOWN`; `INVALID_FIELD` for 0, above 9, or if it is raised above the number of nodes; `VERSION_MISMATCH`
-    /// before `meridian cluster upgrade`.
+    /// `KEYSPACE_UNKNOWN`; `INVALID_FIELD` for 0, above 9, or if it is raised above the number of nodes.
     pub async fn set_replicas(&self, name: &str, replicas: u32) -> Result<v1::SetReplicasReply, Error> {
         let request = v1::SetReplicasRequest { name: name.to_owned(), replicas };
         self.call(Unary::new("Admin/SetReplicas", &request).with_timeout()).await
@@ -511,8 +501,7 @@ impl Admin {
     /// The zones of `default` also hold for leases.
     ///
     /// # Errors
-    /// `KEYSPACE_UNKNOWN`; `INVALID_FIELD` for more than five zones, or one without a node; `VERSION_MISMATCH` before
-    /// `meridian cluster upgrade`.
+    /// `KEYSPACE_UNKNOWN`; `INVALID_FIELD` for more than five zones, or one without a node.
     pub async fn set_leader_zones(&self, name: &str, zones: &[String]) -> Result<v1::SetLeaderZonesReply, Error> {
         let request = v1::SetLeaderZonesRequest { name: name.to_owned(), leaders_in: zones.to_vec() };
         self.call(Unary::new("Admin/SetLeaderZones", &request).with_timeout()).await

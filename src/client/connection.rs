@@ -12,13 +12,12 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use meridian_base::{
     error::{self, ErrorKind, Outcome},
-    feature::{ClusterLevel, Level},
     key::KeyKind,
 };
 use meridian_env as env;
 use meridian_proto::{
     op::{Answer, Op},
-    v1::{self, batch_item},
+    v1,
 };
 use meridian_tls::{self as tls, Certificates};
 use std::{
@@ -59,8 +58,6 @@ struct Shared {
     /// Keeps the map up to date.
     following_map: JoinHandle<()>,
     deadline: Duration,
-    /// The cluster is known to have at least this feature level.
-    level: ClusterLevel,
     /// Whether a lease was granted, so that the cluster has the keyspace of leases.
     has_granted: AtomicBool,
 }
@@ -257,7 +254,9 @@ impl Builder {
 
     /// Connects: waits until one of the nodes has answered.
     ///
-    /// This also succeeds if the cluster was not formed yet, so that [`Admin::init`] can form it.
+    /// This also succeeds if the cluster was not formed yet, so that [`Admin::init`] can form it. It succeeds, too, if
+    /// the cluster still needs `meridian cluster upgrade`: until then, only the calls of [`Admin`] work, and all others fail
+    /// with `VERSION_MISMATCH`.
     ///
     /// # Errors
     /// `INVALID_FIELD` if there is no address or a malformed one, or if a file or the token cannot be used. `UNREACHABLE`
@@ -300,7 +299,6 @@ impl Builder {
             following_map: env::spawn(Arc::clone(&remote).follow_map()),
             router: Router::new(Arc::clone(&remote)),
             deadline: self.deadline,
-            level: ClusterLevel::default(),
             has_granted: AtomicBool::new(false),
         };
         Ok(Client { shared: Arc::new(shared) })
@@ -430,11 +428,11 @@ impl Client {
     /// The same for any operation. Boxed, so that the router is compiled here, and not in each program.
     #[doc(hidden)]
     #[inline(never)]
-    pub fn run(&self, op: Op, deadline: Duration) -> BoxFuture<'_, Result<Answer, Error>> {
-        Box::pin(self.check_and_execute(op, deadline))
+    pub fn run(&self, mut op: Op, deadline: Duration) -> BoxFuture<'_, Result<Answer, Error>> {
+        Box::pin(async move { self.execute_op(&mut op, deadline).await })
     }
 
-    /// Passes an operation to the router, without the checks of [`Self::run`].
+    /// As [`Self::run`], with the deadline and the errors of the router.
     #[doc(hidden)]
     #[inline(never)]
     pub fn route<'f>(&'f self, op: &'f mut Op, deadline: Instant) -> BoxFuture<'f, Result<Answer, error::Error>> {
@@ -452,15 +450,7 @@ impl Client {
         Box::pin(self.router().execute_in_steps(op, steps))
     }
 
-    async fn check_and_execute(&self, mut op: Op, deadline: Duration) -> Result<Answer, Error> {
-        let deadline = Instant::now() + deadline;
-        if let Some(level) = level_for_ttl(&op) {
-            Box::pin(self.check_level(level, deadline)).await?;
-        }
-        Ok(self.shared.router.execute_op(&mut op, deadline).await?)
-    }
-
-    /// Executes an operation without a time to live. Takes the content out of `op`.
+    /// Executes an operation. Takes the content out of `op`.
     pub(super) async fn execute_op(&self, op: &mut Op, deadline: Duration) -> Result<Answer, Error> {
         Ok(self.shared.router.execute_op(op, Instant::now() + deadline).await?)
     }
@@ -474,24 +464,6 @@ impl Client {
         self.shared.router.caller()
     }
 
-    /// Checks that the cluster has the feature level for a time to live. Older nodes would ignore it, and keep the row.
-    pub(super) async fn check_level(&self, needed: Level, deadline: Instant) -> Result<(), Error> {
-        let level = &self.shared.level;
-        if level.is_at_least(needed) {
-            return Ok(());
-        }
-        level.raise(self.router().routing().look().feature_level());
-        // The map may be older than an upgrade.
-        if !level.is_at_least(needed) {
-            let admin = self.admin().within(deadline.saturating_duration_since(Instant::now()));
-            let status =
-                admin.status().await.map_err(|error| error::Error::from(error).outcome(Outcome::NotApplied))?;
-            level.raise(Level::from_number(status.feature_level));
-        }
-        let what = if needed == Level::SECOND { "a time to live" } else { "an increment with a time to live" };
-        Ok(level.require(needed, what)?)
-    }
-
     pub(super) fn deadline(&self) -> Duration {
         self.shared.deadline
     }
@@ -503,22 +475,5 @@ impl Client {
 
     pub(super) fn has_granted(&self) -> &AtomicBool {
         &self.shared.has_granted
-    }
-}
-
-/// The feature level that the times to live of an operation need. (A lease exists only if the cluster can store it.)
-pub(super) fn level_for_ttl(op: &Op) -> Option<Level> {
-    let of_put = |put: &v1::PutRequest| (put.ttl_ms > 0 && put.lease == 0).then_some(Level::SECOND);
-    let of_increment = |increment: &v1::IncrementRequest| (increment.ttl_ms > 0).then_some(Level::FIFTH);
-    let of_item = |item: &v1::BatchItem| match item.op.as_ref()? {
-        batch_item::Op::Put(put) => of_put(put),
-        batch_item::Op::Increment(increment) => of_increment(increment),
-        _ => None,
-    };
-    match op {
-        Op::Put(put) => of_put(put),
-        Op::Increment(increment) => of_increment(increment),
-        Op::Write(batch) => batch.items.iter().filter_map(of_item).max(),
-        _ => None,
     }
 }

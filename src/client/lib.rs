@@ -54,9 +54,6 @@
 //! | [`testing::TestCluster`] | a cluster for tests |
 //! | [`Admin`] | creating keyspaces, and managing nodes and partitions |
 //!
-//! The modules [`router`], [`routing`], [`pipeline`], [`query`] and [`token`] are for tools that need more control, and
-//! for the server, which uses the same router.
-//!
 //! # Retries
 //!
 //! The client repeats requests by itself when a node is lost, a leader changes or a partition moves, until the
@@ -69,6 +66,7 @@
 //! * nothing is sent after the deadline of its call, or after its future was dropped, except to clean up a lock or a lease;
 //! * nothing here panics, and every wait has a limit.
 
+// Hidden modules and names are for the server, which uses the same router, and for the tools. They may change in any release.
 mod admin;
 #[doc(hidden)]
 pub mod channel;
@@ -83,17 +81,22 @@ pub mod fuzz;
 pub mod keys;
 mod keyspace;
 mod mirror;
+#[doc(hidden)]
 pub mod pipeline;
 mod progress;
+#[doc(hidden)]
 pub mod query;
 mod reads;
 mod remote;
+#[doc(hidden)]
 pub mod router;
+#[doc(hidden)]
 pub mod routing;
 mod session;
 mod snapshot;
 pub mod testing;
 mod time;
+#[doc(hidden)]
 pub mod token;
 mod transaction;
 #[doc(hidden)]
@@ -119,7 +122,9 @@ pub use mirror::Mirror;
 pub use reads::{Count, Get, GetMany, Page, Running, Scan};
 #[doc(hidden)]
 pub use remote::unary::NODES_BEHIND_HEADER;
+#[doc(hidden)]
 pub use router::{Caller, Question, Router};
+#[doc(hidden)]
 pub use routing::Routing;
 pub use session::Session;
 pub use snapshot::{PastKeyspace, Snapshot};

@@ -84,7 +84,7 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// As a scan of these rows. `VERSION_MISMATCH` below feature level 3. `CLUSTER_MISMATCH` for a watch of another cluster.
+    /// As a scan of these rows. `CLUSTER_MISMATCH` for a watch of another cluster.
     pub async fn mirror<K: KeyType>(&self, watch: Watch<K>) -> Result<Mirror<K>, Error> {
         self.check_same_cluster("keyspace", watch.client())?;
         let v1::WatchRowsRequest { keyspace, range, prefix, keys_only, .. } = watch.into_request();

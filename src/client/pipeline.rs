@@ -60,9 +60,6 @@ const MESSAGE_BYTES: usize = 1 << 20;
 const BATCHES_QUEUED_MAX: usize = 2;
 /// Largest message that is accepted from a node.
 pub const RECEIVED_BYTES_MAX: usize = 16 << 20;
-/// The name of [`RECEIVED_BYTES_MAX`] in release 0.1.
-#[doc(hidden)]
-pub const ANSWER_BYTES_MAX: usize = RECEIVED_BYTES_MAX;
 /// Stands in the queue for the wish to connect. No request has this id.
 const NO_REQUEST: u64 = 0;
 /// For this time after a connection was lost or refused, requests fail without a try.
@@ -144,7 +141,6 @@ impl Pipeline {
     }
 
     /// The same, with a connector that may encrypt the connection.
-    #[doc(hidden)]
     pub fn with(connector: &Connector, address: &str) -> Result<Self, Error> {
         connector.target(address).map(Self::to)
     }
@@ -223,7 +219,6 @@ impl Pipeline {
     }
 
     /// As [`Self::call`], for any operation.
-    #[doc(hidden)]
     pub async fn send(&self, body: Vec<u8>, deadline: Instant) -> Result<op::Reply, Error> {
         self.read_reply(self.exchange(body, deadline).await?)
     }

@@ -10,7 +10,6 @@ use super::{
 use bytes::Bytes;
 use meridian_base::{
     error::{Error, ErrorKind},
-    feature::{ClusterLevel, Level},
     key::{KeyKind, KeyspaceId, Layout, PartitionId, Span, Tokens, integer_key, integer_of_key, printable, successor},
 };
 use meridian_placement::Map;
@@ -20,7 +19,6 @@ use meridian_proto::{
 };
 
 pub use meridian_proto::op::KEYSPACE_DEFAULT;
-#[doc(hidden)]
 pub use meridian_proto::op::keyspace_name;
 
 /// Most keys in a batch read, and by default most items in a batch of writes.
@@ -226,7 +224,6 @@ pub fn check_items(field: &'static str, items: usize) -> Result<(), Error> {
 ///
 /// # Errors
 /// `BATCH_TOO_LARGE`, or `INVALID_FIELD` for none.
-#[doc(hidden)]
 pub fn check_count(field: &'static str, items: usize, limit: usize) -> Result<(), Error> {
     if items == 0 {
         return Err(Error::field(field, "the batch is empty"));
@@ -239,7 +236,6 @@ pub fn check_count(field: &'static str, items: usize, limit: usize) -> Result<()
 }
 
 /// The error for a read whose rows do not fit into its answer.
-#[doc(hidden)]
 pub fn answer_too_large(bytes: u64, limit: u64) -> Error {
     let message = format!(
         "the rows asked for have {bytes} bytes, and {limit} is the limit of one answer: ask for fewer keys at once, or set \
@@ -249,7 +245,6 @@ pub fn answer_too_large(bytes: u64, limit: u64) -> Error {
 }
 
 /// Most bytes of an answer, for a request with this `answer_bytes_max`.
-#[doc(hidden)]
 pub const fn answer_bytes_max(asked: u64) -> u64 {
     match asked {
         0 => ANSWER_BYTES_MAX,
@@ -259,7 +254,6 @@ pub const fn answer_bytes_max(asked: u64) -> u64 {
 }
 
 /// The error for a request that does not fit into the largest message of a node, which has `message_bytes_max` bytes.
-#[doc(hidden)]
 pub fn too_large(op: &Op, message_bytes_max: usize) -> Error {
     match op.facts().rows {
         Rows::Items(items) if items.iter().any(has_large_row) => value_too_large(),
@@ -295,7 +289,6 @@ fn has_large_row(item: &v1::BatchItem) -> bool {
 ///
 /// # Errors
 /// `BATCH_TOO_LARGE`, or `INVALID_FIELD` for an empty one.
-#[doc(hidden)]
 pub fn check_batch(items: &[v1::BatchItem], items_max: usize, bytes_max: usize) -> Result<(), Error> {
     check_count("items", items.len(), items_max)?;
     let fits = check_batch_bytes(batch_bytes(items), bytes_max);
@@ -306,7 +299,6 @@ pub fn check_batch(items: &[v1::BatchItem], items_max: usize, bytes_max: usize) 
 ///
 /// # Errors
 /// `BATCH_TOO_LARGE`; `INVALID_FIELD` if it neither checks nor writes anything.
-#[doc(hidden)]
 pub fn check_transaction(transaction: &v1::TransactRequest, items_max: usize, bytes_max: usize) -> Result<(), Error> {
     let v1::TransactRequest { checks, ranges, writes, session: _ } = transaction;
     if checks.is_empty() && ranges.is_empty() {
@@ -333,7 +325,6 @@ pub fn check_transaction(transaction: &v1::TransactRequest, items_max: usize, by
 }
 
 /// Bytes of the keys and values in a batch of writes.
-#[doc(hidden)]
 pub fn batch_bytes(items: &[v1::BatchItem]) -> usize {
     items.iter().map(item_bytes).sum()
 }
@@ -353,7 +344,6 @@ fn item_bytes(item: &v1::BatchItem) -> usize {
 ///
 /// # Errors
 /// `BATCH_TOO_LARGE`.
-#[doc(hidden)]
 pub fn check_batch_bytes(bytes: usize, bytes_max: usize) -> Result<(), Error> {
     if bytes <= bytes_max {
         return Ok(());
@@ -433,23 +423,7 @@ pub(crate) fn check_scan_in(kind: KeyKind, layout: Layout, scan: &v1::ScanReques
     Ok(())
 }
 
-/// Checks that no node of a cluster at this level would ignore a field of the scan.
-///
-/// # Errors
-/// `VERSION_MISMATCH`.
-#[doc(hidden)]
-pub fn check_scan_level(scan: &v1::ScanRequest, level: Level) -> Result<(), Error> {
-    if level >= Level::SIXTH || scan.offset == 0 && scan.delimiter.is_empty() {
-        return Ok(());
-    }
-    let cluster = ClusterLevel::default();
-    cluster.raise(level);
-    let what = if scan.offset > 0 { "a scan with an offset" } else { "a scan with a delimiter" };
-    cluster.require(Level::SIXTH, what).map_err(|error| Error { outcome: None, ..error })
-}
-
 /// Most rows in a page of this scan.
-#[doc(hidden)]
 #[inline]
 pub fn page_rows(scan: &v1::ScanRequest) -> usize {
     let rows = if scan.page_rows == 0 { PAGE_ROWS_DEFAULT } else { scan.page_rows };
@@ -465,7 +439,6 @@ pub fn check_write(op: &v1::request::Op) -> Result<(), Error> {
 }
 
 /// As [`check_write`], for any operation.
-#[doc(hidden)]
 #[inline]
 pub fn check_op(op: &Op) -> Result<(), Error> {
     match op {
@@ -509,7 +482,6 @@ fn check_item_keyspace(keyspace: &str, item: &v1::BatchItem) -> Result<(), Error
 ///
 /// # Errors
 /// `INVALID_FIELD` for an item without a write.
-#[doc(hidden)]
 pub fn key_of_item(item: &v1::BatchItem) -> Result<&Bytes, Error> {
     op::key_of_item(item).ok_or_else(|| Error::field("items", "an item of the batch names no write"))
 }

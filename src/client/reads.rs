@@ -338,7 +338,7 @@ impl<K: KeyType> Scan<K> {
     }
 
     /// Skips this many rows, in the order of the scan. Beyond the last row, the scan is empty. It is ignored with a
-    /// [`page_token`](Self::page_token). Needs feature level 6.
+    /// [`page_token`](Self::page_token).
     ///
     /// An ordered keyspace finds the position without reading the rows before it. A hashed keyspace reads their keys, and
     /// refuses more than 10,000.
@@ -446,7 +446,7 @@ impl Scan<RawKeys> {
 
     /// Returns only the first row of each group, in the order of the scan. Keys are a group if they agree up to and with the
     /// first delimiter after the prefix. With [`keys_only`](Self::keys_only), each key ends after that delimiter. The limit
-    /// counts groups. Needs feature level 6, and excludes [`offset`](Self::offset).
+    /// counts groups. It excludes [`offset`](Self::offset).
     ///
     /// ```no_run
     /// # async fn example(rows: meridian::client::Keyspace) -> Result<(), meridian::client::Error> {

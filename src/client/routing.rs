@@ -97,7 +97,6 @@ impl Routing {
     }
 
     /// The map, for a short look: cheaper than [`Self::map`], but must not be kept across an `.await`.
-    #[doc(hidden)]
     pub fn look(&self) -> arc_swap::Guard<Arc<Map>> {
         self.map.load()
     }

@@ -62,7 +62,6 @@ impl SessionToken {
     }
 
     /// The bytes of [`Self::of`].
-    #[doc(hidden)]
     #[must_use]
     pub fn encoded(partition: PartitionId, seen: Seen) -> Bytes {
         Bytes::copy_from_slice(&record(partition, seen))
@@ -81,7 +80,6 @@ impl SessionToken {
     }
 
     /// What a token needs besides the version of a map, if that has an older epoch of the partition than the replica that has answered.
-    #[doc(hidden)]
     #[must_use]
     #[inline]
     pub fn of_missed_changes(partition: PartitionId, in_map: u64, answered: u64) -> Option<Self> {
@@ -91,14 +89,12 @@ impl SessionToken {
     }
 
     /// The epochs of bounds that a map must have at least, to route the reads of this session.
-    #[doc(hidden)]
     pub fn epochs(&self) -> impl Iterator<Item = (PartitionId, u64)> {
         let marked = self.seen.range(PartitionId(EPOCH_MARK)..);
         marked.map(|(partition, seen)| (PartitionId(partition.0 & !EPOCH_MARK), seen.index))
     }
 
     /// Whether any map of this version can route the reads of this session.
-    #[doc(hidden)]
     #[must_use]
     #[inline]
     pub fn fits_every_map_of(&self, version: u64) -> bool {

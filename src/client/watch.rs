@@ -109,7 +109,7 @@ impl<K: KeyType> Watch<K> {
     /// Returns the changes of all partitions in the order of their versions, so those of a transaction follow each other.
     /// [`Events::next_group`] returns them together.
     ///
-    /// No event comes while one of the watched partitions has no quorum. Needs feature level 3.
+    /// No event comes while one of the watched partitions has no quorum.
     pub fn ordered(mut self) -> Self {
         self.request.ordered = true;
         self

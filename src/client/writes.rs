@@ -2,7 +2,6 @@
 
 use super::{
     Error, Keyspace, Session,
-    connection::level_for_ttl,
     keys::{IntoBytes, IntoKey, KeyType, Row},
     reads::{Running, into_future},
     router::{mismatched, outcome_unknown},
@@ -174,12 +173,8 @@ impl<K: KeyType, W: SingleWrite> IntoFuture for Write<K, W> {
         // This is made outside of the future to keep the future small: an argument of an `async fn` is stored in it
         // twice.
         let mut op = Op::from(write.into_op());
-        let level = level_for_ttl(&op);
         Box::pin(async move {
             let deadline = Instant::now() + deadline;
-            if let Some(level) = level {
-                Box::pin(keyspace.client().check_level(level, deadline)).await?;
-            }
             let reply = keyspace.client().router().write_row(&mut op, deadline).await?;
             let written = Written::of_pb(reply)?;
             if let Some(session) = &session {
@@ -324,8 +319,6 @@ impl<K: KeyType> Batch<K> {
     }
 
     /// Applies all items or none. If one condition is not met, nothing is written.
-    ///
-    /// Below feature level 3, all keys must lie in one partition. Otherwise the batch fails with `CROSS_PARTITION`.
     pub fn atomic(mut self) -> Self {
         self.request.atomic = true;
         self

@@ -29,8 +29,7 @@ use tonic_prost::ProstCodec;
 pub const PATH: &str = "/meridian.v1.Kv/Pipeline";
 /// Header of a pipeline whose requests are for another node than the one that receives them. It has the id of that node.
 pub const PASS_TO_HEADER: &str = "meridian-pass-to";
-/// Header of the answer to `Topology.Watch`: the largest message that the node accepts. Nodes that send it also know
-/// [`PASS_TO_HEADER`].
+/// Header of the answer to `Topology.Watch`: the largest message that the node accepts.
 pub const BYTES_MAX_HEADER: &str = "meridian-message-bytes-max";
 /// The header in which a call names the id of its cluster. A node of another cluster refuses the call. A node of that
 /// cluster repeats the header in its answer to a health check.

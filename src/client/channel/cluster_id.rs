@@ -1,11 +1,11 @@
 //! Checks that a connection leads to the cluster of this client. Another cluster may have the address of a node: on the
 //! near side of a tunnel, or after the address was given to another machine.
 //!
-//! Each call names the cluster in [`CLUSTER_HEADER`]. A node confirms it in its answer, or refuses the call. Nodes up to
-//! release 0.4 ignore the header, so the client asks them for their id.
+//! Each call names the cluster in [`CLUSTER_HEADER`]. A node confirms it in its answer, or refuses the call. A proxy may
+//! answer the health check itself, or hide it. Then the client asks the node for its id.
 
 use super::{Channel, ConnectLimit, check};
-
+use crate::pipeline::RECEIVED_BYTES_MAX;
 use meridian_base::error::{Error, ErrorKind};
 use meridian_proto::{
     error_of,
@@ -13,9 +13,6 @@ use meridian_proto::{
     v1::{self, admin_client::AdminClient, topology_client::TopologyClient},
 };
 use tonic::{Code, Status};
-
-/// Release 0.1 sends the whole map as one message.
-const REPLY_BYTES_MAX: usize = 64 << 20;
 
 /// Waits until the node has answered, and has shown that it belongs to the cluster that the calls on `channel` name.
 ///
@@ -38,13 +35,13 @@ pub(crate) async fn prove(channel: &Channel, limit: ConnectLimit) -> Result<(), 
 }
 
 async fn ask(channel: &Channel) -> Result<String, Status> {
-    let mut admin = AdminClient::new(channel.clone()).max_decoding_message_size(REPLY_BYTES_MAX);
+    let mut admin = AdminClient::new(channel.clone()).max_decoding_message_size(RECEIVED_BYTES_MAX);
     match admin.cluster_status(v1::ClusterStatusRequest {}).await {
         // A proxy may pass on only the services that programs need. The map has the id, too, but can be large.
         Err(status) if matches!(status.code(), Code::Unimplemented | Code::PermissionDenied) => {}
         answer => return Ok(answer?.into_inner().cluster_id),
     }
-    let mut topology = TopologyClient::new(channel.clone()).max_decoding_message_size(REPLY_BYTES_MAX);
+    let mut topology = TopologyClient::new(channel.clone()).max_decoding_message_size(RECEIVED_BYTES_MAX);
     let mut updates = topology.watch(v1::WatchRequest { parts: true }).await?.into_inner();
     Ok(updates.message().await?.unwrap_or_default().cluster_id)
 }

@@ -149,8 +149,8 @@ impl Connector {
         Self { certificates, token, tls_name, ..Self::default() }
     }
 
-    /// Lets channels replace a lost connection by themselves. Their calls still name the cluster, but a node of release 0.4
-    /// on a later connection is not asked for its id.
+    /// Lets channels replace a lost connection by themselves. Their calls still name the cluster, but a later
+    /// connection does not wait for the node to confirm it.
     #[must_use]
     pub fn reconnecting(self) -> Self {
         Self { reconnects: true, ..self }

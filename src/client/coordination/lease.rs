@@ -112,8 +112,7 @@ impl<K: KeyType> Batch<K> {
 }
 
 impl<K: KeyType> Increment<K> {
-    /// Gives the counter this time to live, unless it expires already. So the first increment starts its time. Needs
-    /// feature level 5.
+    /// Gives the counter this time to live, unless it expires already. So the first increment starts its time.
     ///
     /// ```no_run
     /// # async fn example(limits: meridian::client::Keyspace) -> Result<(), meridian::client::Error> {
@@ -171,12 +170,13 @@ impl Client {
     /// keyspace of leases. So once it has reached a node, it waits up to 10 s for the answer.
     ///
     /// # Errors
-    /// `INVALID_FIELD` if the time is shorter than a second or longer than a day. `VERSION_MISMATCH` if the cluster was
-    /// not upgraded yet.
+    /// `INVALID_FIELD` if the time is shorter than a second or longer than a day.
     pub async fn lease(&self, ttl: Duration) -> Result<Lease, Error> {
         let mut asked = BootInstant::now();
         let send_by = asked.instant + self.deadline().max(self.shortest_limit());
         let deadline = if self.has_granted().load(Relaxed) { send_by } else { send_by.max(asked.instant + GRANT_MIN) };
+        self.router().check_level(send_by).await?;
+
         let request = v1::LeaseRequest { ttl_ms: millis(ttl), ..Default::default() };
         let grant = Unary::new("Kv/Lease", &request).with_timeout().sent_by(send_by);
         let v1::LeaseReply { id, ttl_ms } = grant.call(self.remote(), deadline).await?;

@@ -4,7 +4,8 @@ use super::{pending::index_of, *};
 use crate::{Client, Consistency};
 use bytes::Bytes;
 use futures_util::{TryStreamExt as _, future::BoxFuture, stream::BoxStream};
-use meridian_proto::stream::{BYTES_MAX_HEADER, PASS_TO_HEADER};
+use meridian_base::feature::Level;
+use meridian_proto::stream::{BYTES_MAX_HEADER, MAP_CONFIRMED_HEADER, MAP_VERSION_HEADER, PASS_TO_HEADER};
 use std::{
     net::SocketAddr,
     sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
@@ -35,8 +36,10 @@ struct Server {
     busy_ms: AtomicU64,
     /// The port of the node according to the map.
     port: AtomicU64,
-    /// Whether the node is of release 0.2: it does not pass requests on to another node.
-    is_old: AtomicBool,
+    /// Whether its map is from before an upgrade: it has version 1, and a level that is too low.
+    is_behind: tokio::sync::watch::Sender<bool>,
+    /// Whether the node has no contact with the placement driver.
+    is_cut_off: AtomicBool,
     /// Whether the node belongs to another cluster.
     is_stranger: AtomicBool,
     /// For each request that came in a pipeline for another node, or without its partition: that node, and the partition.
@@ -71,9 +74,9 @@ fn answer(request: v1::Request) -> Option<v1::Reply> {
             reply::Result::Write(v1::WriteReply { applied: true, version: 9, ..Default::default() })
         }
         request::Op::Scan(scan) => {
-            let rows = vec![v1::Row { key: "a".into(), ..Default::default() }];
+            let packed_rows = proto::rows::pack(&[v1::Row { key: "a".into(), ..Default::default() }]);
             let covered = Some(v1::Covered { range: scan.range, tokens: None });
-            reply::Result::Scan(v1::ScanReply { rows, covered, ..Default::default() })
+            reply::Result::Scan(v1::ScanReply { packed_rows, covered, ..Default::default() })
         }
         other => panic!("not used in tests: {other:?}"),
     };
@@ -142,7 +145,8 @@ impl Topology for Handle {
         self.0.be_busy().await;
         let address = format!("127.0.0.1:{}", self.0.port.load(Ordering::Relaxed));
         let update = v1::TopologyUpdate {
-            map_version: 1,
+            map_version: 2,
+            feature_level: Level::OLDEST.number(),
             full: true,
             cluster_id: if self.0.is_stranger.load(Ordering::Relaxed) { "other" } else { "c" }.into(),
             nodes: vec![v1::Node { id: 1, address, ..Default::default() }],
@@ -157,11 +161,16 @@ impl Topology for Handle {
             }],
             ..Default::default()
         };
-        let updates = futures_util::stream::iter([Ok(update)]).chain(futures_util::stream::pending());
+        let mut is_behind = self.0.is_behind.subscribe();
+        let feature_level = Level::OLDEST.number() - 1;
+        let old = is_behind.borrow().then(|| v1::TopologyUpdate { map_version: 1, feature_level, ..update.clone() });
+        let current = futures_util::stream::once(async move {
+            is_behind.wait_for(|is_behind| !is_behind).await.unwrap();
+            update
+        });
+        let updates = futures_util::stream::iter(old).chain(current).map(Ok).chain(futures_util::stream::pending());
         let mut answer = Response::new(updates.boxed());
-        if !self.0.is_old.load(Ordering::Relaxed) {
-            answer.metadata_mut().insert(BYTES_MAX_HEADER, (8_u32 << 20).into());
-        }
+        answer.metadata_mut().insert(BYTES_MAX_HEADER, (8_u32 << 20).into());
         Ok(answer)
     }
 
@@ -169,7 +178,12 @@ impl Topology for Handle {
         &self,
         _: Request<v1::ListEndpointsRequest>,
     ) -> Result<Response<v1::ListEndpointsReply>, Status> {
-        Err(Status::unimplemented(""))
+        let version = if *self.0.is_behind.borrow() { 1_u32 } else { 2 };
+        let is_confirmed = !self.0.is_cut_off.load(Ordering::Relaxed);
+        let mut answer = Response::new(v1::ListEndpointsReply::default());
+        answer.metadata_mut().insert(MAP_VERSION_HEADER, version.into());
+        answer.metadata_mut().insert(MAP_CONFIRMED_HEADER, is_confirmed.to_string().parse().unwrap());
+        Ok(answer)
     }
 
     async fn list_leaders(&self, _: Request<v1::ListLeadersRequest>) -> Result<Response<v1::ListLeadersReply>, Status> {
@@ -180,8 +194,9 @@ impl Topology for Handle {
         &self,
         _: Request<v1::ListPartitionsRequest>,
     ) -> Result<Response<v1::ListPartitionsReply>, Status> {
-        Err(Status::unimplemented(""))
+        Ok(Response::new(v1::ListPartitionsReply::default()))
     }
+
     async fn locate(&self, _: Request<v1::LocateRequest>) -> Result<Response<v1::LocateReply>, Status> {
         Err(Status::unimplemented(""))
     }
@@ -367,18 +382,13 @@ async fn the_library_works_over_the_wire() {
     assert!(default.get("x").session(&session).await.unwrap().is_some());
 }
 
-/// A client that reaches the only node at another address than the one in the map, as with `docker -p` or `ssh -L`.
-async fn forwarded(is_old: bool) -> (Arc<Server>, Client, JoinHandle<()>) {
-    let (server, address, serving) = serve("127.0.0.1:0").await;
-    let unused = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
-    server.port.store(unused.port().into(), Ordering::Relaxed);
-    server.is_old.store(is_old, Ordering::Relaxed);
-    (server, Client::connect([address.to_string()]).await.unwrap(), serving)
-}
-
+/// The client reaches the only node at another address than the one in the map, as with `docker -p` or `ssh -L`.
 #[tokio::test]
 async fn requests_for_a_node_that_cannot_be_reached_go_through_the_one_that_sends_the_map() {
-    let (server, client, _serving) = forwarded(false).await;
+    let (server, address, _serving) = serve("127.0.0.1:0").await;
+    let unused = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
+    server.port.store(unused.port().into(), Ordering::Relaxed);
+    let client = Client::connect([address.to_string()]).await.unwrap();
     let default = client.keyspace("default");
     assert!(default.put("a", "b").await.unwrap().applied);
     assert_eq!(default.get("hello").await.unwrap().unwrap().value, "hello");
@@ -401,17 +411,6 @@ async fn a_write_that_takes_another_way_keeps_its_number() {
     assert_eq!(server.passed_on.lock().last(), Some(&(Some("1".to_owned()), Some(1))));
     let writes = server.writes.lock();
     assert!(writes.len() >= 3 && writes[0] == 1 && writes[1..].iter().all(|number| *number == 2), "{writes:?}");
-}
-
-#[tokio::test]
-async fn a_node_of_an_older_release_finds_the_partition_itself() {
-    let (server, client, _serving) = forwarded(true).await;
-    let default = client.keyspace("default");
-    assert!(default.put("a", "b").await.unwrap().applied);
-    assert_eq!(default.get("hello").await.unwrap().unwrap().value, "hello");
-    assert_eq!(*server.passed_on.lock(), [(None, None), (None, None), (None, None)]);
-    let error = default.scan("a".."b").await.unwrap_err();
-    assert_eq!(error.kind(), ErrorKind::Unreachable, "its answer would not say what it covers");
 }
 
 #[tokio::test]
@@ -473,7 +472,7 @@ async fn a_node_that_needs_longer_than_the_first_limit_is_reached_in_the_end() {
 }
 
 #[tokio::test]
-async fn a_stranger_of_an_older_release_gets_no_request() {
+async fn a_stranger_behind_a_proxy_that_hides_the_health_check_gets_no_request() {
     let (stranger, taken, _also) = serve("127.0.0.1:0").await;
     stranger.is_stranger.store(true, Ordering::Relaxed);
     let (server, tunnel, _serving) = serve("127.0.0.1:0").await;
@@ -481,4 +480,43 @@ async fn a_stranger_of_an_older_release_gets_no_request() {
     let client = Client::connect([tunnel.to_string()]).await.unwrap();
     assert!(client.keyspace("default").put("a", "b").await.unwrap().applied);
     assert_eq!(stranger.requests.load(Ordering::Relaxed), 0);
+}
+
+#[tokio::test]
+async fn below_the_oldest_level_only_administration_works_until_the_cluster_is_upgraded() {
+    let (server, address, _serving) = serve("127.0.0.1:0").await;
+    server.is_behind.send_replace(true);
+    let client = Client::connect([address.to_string()]).await.unwrap();
+    let default = client.keyspace("default");
+
+    let error = default.increment("a", 1).ttl(Duration::from_secs(9)).await.unwrap_err();
+    assert_eq!((error.kind(), error.outcome()), (ErrorKind::VersionMismatch, Some(Outcome::NotApplied)));
+    assert!(error.message().contains("`meridian cluster upgrade`"), "{error}");
+    let errors = [
+        default.get("a").await.unwrap_err(),
+        default.scan("a".."b").await.unwrap_err(),
+        client.keyspace("unknown").get("a").await.unwrap_err(),
+        client.lease(Duration::from_secs(9)).await.unwrap_err(),
+    ];
+    assert_eq!(errors.map(|error| error.kind()), [ErrorKind::VersionMismatch; 4]);
+    assert_eq!(server.requests.load(Ordering::Relaxed), 0);
+    client.admin().partitions("default").await.unwrap();
+
+    // The new map is still on its way when the write begins.
+    server.is_behind.send_replace(false);
+    assert!(default.put("a", "b").await.unwrap().applied);
+}
+
+#[tokio::test]
+async fn a_node_that_has_missed_the_upgrade_does_not_fail_a_client() {
+    let (stale, stale_address, _also) = serve("127.0.0.1:0").await;
+    let (current, current_address, _serving) = serve("127.0.0.1:0").await;
+    stale.is_behind.send_replace(true);
+    stale.is_cut_off.store(true, Ordering::Relaxed);
+    stale.port.store(current_address.port().into(), Ordering::Relaxed);
+    let client = Client::connect([stale_address.to_string()]).await.unwrap();
+    assert!(client.admin().map().feature_level() < Level::OLDEST);
+
+    assert!(client.keyspace("default").put("a", "b").await.unwrap().applied);
+    assert_eq!(*current.writes.lock(), [1]);
 }

@@ -4,7 +4,7 @@
 //! or leader, so it stays valid when partitions split, merge or move. It belongs to one query: the same range, order,
 //! limit, groups and choice of values. The offset is no part of the query.
 //!
-//! A token of a snapshot has version 2, so that older nodes refuse it. The layout, with big-endian numbers:
+//! A token of a snapshot has version 2. The layout, with big-endian numbers:
 //!
 //! | bytes | content |
 //! |---|---|

@@ -19,6 +19,7 @@ use super::{
         attempts::{ConnectionErrors, race},
     },
     pipeline::{RECEIVED_BYTES_MAX, is_denied},
+    query::MESSAGE_BYTES_MAX,
     router::{Awaited, Caller, Outgoing, Question},
     routing::Routing,
 };
@@ -84,8 +85,8 @@ struct Contact {
 /// The stream of maps from one node.
 struct MapStream {
     source: Reached,
-    /// The largest message that the node accepts, if it tells.
-    message_bytes_max: Option<usize>,
+    /// The largest message that the node accepts.
+    message_bytes_max: usize,
     updates: Streaming<v1::TopologyUpdate>,
     /// Version of the map in the last update.
     version: u64,
@@ -241,7 +242,7 @@ impl RemoteCaller {
         let updates =
             client.watch(v1::WatchRequest { parts: true }).await.map_err(|status| proto::error_of(&status))?;
         let told = updates.metadata().get(stream::BYTES_MAX_HEADER);
-        let message_bytes_max = told.and_then(|bytes| bytes.to_str().ok()?.parse().ok());
+        let message_bytes_max = told.and_then(|bytes| bytes.to_str().ok()?.parse().ok()).unwrap_or(MESSAGE_BYTES_MAX);
         let updates = updates.into_inner();
         let mut stream = MapStream { source, message_bytes_max, updates, version: 0, incomplete: None };
         self.take_update(&mut stream).await?;

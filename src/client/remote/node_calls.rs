@@ -11,10 +11,6 @@
 //! | no connection, but the relay has reached it lately | through the relay, at once. The client tries to connect in the background |
 //! | no connection, and the relay could not reach it either | over a connection, for which it waits. The relay is asked again after a second |
 //!
-//! Nodes of release 0.2 cannot pass a request on to a certain node. But they answer requests that name no partition, and
-//! find its leader themselves. So with them, reads and writes by key work through the relay. Other requests need a replica
-//! on a node to which this client can connect.
-//!
 //! A connection keeps the token with which it was made. If a node refuses that token and the source has another one, all
 //! connections are replaced, and the request is sent again.
 //!
@@ -34,7 +30,7 @@ use meridian_base::{
 };
 use meridian_proto::{
     batch::{REQUEST_HEAD_BYTES_MAX, request_body},
-    op::{self, Answer, Op, Rows},
+    op::{self, Answer, Op},
     v1,
 };
 use parking_lot::{Mutex, RwLock};
@@ -93,16 +89,14 @@ struct Relay {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct RelayNode {
     pub(crate) address: String,
-    /// The largest message that it accepts. `None`: its release is 0.2 or older.
-    pub(crate) message_bytes_max: Option<usize>,
+    /// The largest message that it accepts.
+    pub(crate) message_bytes_max: usize,
 }
 
 /// The way through the relay to one node.
 #[derive(Debug)]
 struct Detour {
     target: Target,
-    /// Whether the relay can pass requests on to a certain node.
-    is_exact: bool,
     /// Made when the first request takes this way.
     pipeline: OnceLock<Pipeline>,
     state: Mutex<DetourState>,
@@ -308,14 +302,13 @@ impl NodeCalls {
         request: Outgoing<'_>,
         deadline: Instant,
     ) -> Option<Result<op::Reply, Error>> {
-        let request = if detour.is_exact { request } else { without_route(request)? };
         let longest = CONNECT_MAX + 3 * *self.round_trip.lock();
         let soon = longest.min(deadline.saturating_duration_since(Instant::now()) / 2);
         if !detour.is_known_to_work(direct) && direct.connects_within(soon).await {
             return None;
         }
         // A relay passes on only what the other node answers itself. The router sends the route again in its next round.
-        if detour.is_exact && request.route.is_none() && !matches!(request.op, Op::OpenSession(_)) {
+        if request.route.is_none() && !matches!(request.op, Op::OpenSession(_)) {
             let message = format!("no connection to {}, which was to forward the request", direct.address());
             return Some(Err(Error::new(ErrorKind::Unreachable, message).outcome(Outcome::NotApplied)));
         }
@@ -333,13 +326,7 @@ impl NodeCalls {
         if bytes <= query::MESSAGE_BYTES_MAX {
             return Ok(body);
         }
-        let told = self.relay.lock().node.as_ref().and_then(|node| node.message_bytes_max);
-        let limit = match (told, request.op.facts().rows) {
-            (Some(limit), _) => limit,
-            // The node can have been set to accept larger batches, and does not tell.
-            (None, Rows::Many(_) | Rows::Items(_) | Rows::Transaction(_)) => usize::MAX,
-            (None, _) => query::MESSAGE_BYTES_MAX,
-        };
+        let limit = self.relay.lock().node.as_ref().map_or(query::MESSAGE_BYTES_MAX, |node| node.message_bytes_max);
         if bytes <= limit { Ok(body) } else { Err(query::too_large(request.op, limit).outcome(Outcome::NotApplied)) }
     }
 
@@ -386,10 +373,8 @@ impl NodeCalls {
 impl Detour {
     fn new(connector: &Connector, relay: &RelayNode, to: NodeId) -> Option<Self> {
         // The client is connected to this address, so it is no malformed one.
-        let target = connector.target(&relay.address).ok()?;
-        let is_exact = relay.message_bytes_max.is_some();
-        let target = if is_exact { target.passing_to(to) } else { target };
-        Some(Self { target, is_exact, pipeline: OnceLock::new(), state: Mutex::new(DetourState::New) })
+        let target = connector.target(&relay.address).ok()?.passing_to(to);
+        Some(Self { target, pipeline: OnceLock::new(), state: Mutex::new(DetourState::New) })
     }
 
     /// Whether requests have lately reached the node this way. Then lets the client connect to the node itself from time to
@@ -441,14 +426,4 @@ pub(super) fn refusal_of_token(reply: &Result<op::Reply, Error>) -> Option<Error
         Err(error) => error.clone(),
     };
     (error.kind() == ErrorKind::Unauthenticated).then_some(error)
-}
-
-/// The same request for any node, which then finds the partition itself. `None` if its answer would be another one.
-fn without_route(request: Outgoing<'_>) -> Option<Outgoing<'_>> {
-    let is_same = match request.op {
-        Op::Write(batch) => batch.atomic,
-        Op::Transact(_) => true,
-        op => matches!(op.facts().rows, Rows::None | Rows::One(_)),
-    };
-    is_same.then_some(Outgoing { route: None, ..request })
 }

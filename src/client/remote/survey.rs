@@ -47,7 +47,7 @@ pub(super) struct Reached {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 struct MapReport {
     is_confirmed: bool,
-    /// `None`: the node is of a release before 0.7. It cannot confirm its map, and is believed.
+    /// `None`: the node could not be asked, and its map is believed.
     version: Option<u64>,
 }
 
@@ -170,18 +170,18 @@ impl RemoteCaller {
 }
 
 async fn report_of(channel: &Channel) -> Result<MapReport, Error> {
-    const OF_OLDER_NODE: MapReport = MapReport { is_confirmed: true, version: None };
+    const BELIEVED: MapReport = MapReport { is_confirmed: true, version: None };
     if planted(Bug::MapOfOneNode) {
-        return Ok(OF_OLDER_NODE);
+        return Ok(BELIEVED);
     }
 
     let mut request = Request::new(v1::ListEndpointsRequest {});
     request.metadata_mut().insert(MAP_CONFIRMED_HEADER, MetadataValue::from_static("true"));
     let answer = match TopologyClient::new(channel.clone()).list_endpoints(request).await {
         Ok(answer) => answer,
-        // Nodes before release 0.4 lack the method, and a proxy may not pass it on.
+        // A proxy may not pass the method on.
         Err(status) if matches!(status.code(), Code::Unimplemented | Code::PermissionDenied) => {
-            return Ok(OF_OLDER_NODE);
+            return Ok(BELIEVED);
         }
         Err(status) => return Err(error_of(&status)),
     };

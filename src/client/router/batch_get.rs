@@ -10,7 +10,6 @@
 
 use super::{
     KeyspaceInfo, Router,
-    batch_write::one_partition,
     caller::Caller,
     mismatched,
     moment::{self, Keys, PartKeys, PartRead, Promise, Reading, Target},
@@ -281,7 +280,7 @@ impl<C: Caller> Router<C> {
     ) -> Result<Option<v1::BatchGetReply>, Error> {
         let keys: Vec<Bytes> = asked.iter().map(|key| get.keys[key.index].clone()).collect();
         let positions: Vec<Bytes> = keys.iter().map(|key| position(keyspace.layout, key)).collect();
-        let locate = |map: &Map, _: &Op| one_partition(map, keyspace, positions.iter());
+        let locate = |map: &Map, _: &Op| one_partition(map, keyspace, &positions);
         let (name, options) = (get.keyspace.clone(), get.options.clone());
         let part = v1::BatchGetRequest { keyspace: name, keys, options, partial: true, answer_bytes_max, verify: None };
         match self.partitions().read(&locate, &mut Op::BatchGet(part), None, deadline).await {
@@ -332,6 +331,21 @@ impl<C: Caller> Router<C> {
         progress.open.sort_unstable();
         Ok(())
     }
+}
+
+/// The partition that holds all positions; `None` if the map has no partition for one of them.
+///
+/// # Errors
+/// `CROSS_PARTITION` if they lie in several.
+fn one_partition(map: &Map, keyspace: KeyspaceInfo, positions: &[Bytes]) -> Result<Option<PartitionId>, Error> {
+    let mut found = None;
+    for position in positions {
+        let Some(partition) = map.locate(keyspace.id, position) else { return Ok(None) };
+        if found.replace(partition.id).is_some_and(|other| other != partition.id) {
+            return Err(Error::new(ErrorKind::CrossPartition, "the partition of these keys was split"));
+        }
+    }
+    Ok(found)
 }
 
 #[cfg(test)]

@@ -17,12 +17,10 @@ use super::{
     write_sessions::returns_previous,
 };
 use crate::query;
-use bytes::Bytes;
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use meridian_base::{
-    error::{Error, ErrorKind},
-    feature::Level,
-    key::{PartitionId, position, printable},
+    error::Error,
+    key::{PartitionId, printable},
 };
 use meridian_placement::Map;
 use meridian_proto::{
@@ -129,8 +127,7 @@ impl<C: Caller> Router<C> {
         batch: v1::BatchRequest,
         deadline: Instant,
     ) -> Vec<v1::BatchItemReply> {
-        let has_parts = self.routing().map().feature_level() >= Level::FOURTH;
-        let session = batch.session.as_ref().filter(|session| has_parts && !session.client_id.is_empty());
+        let session = batch.session.as_ref().filter(|session| !session.client_id.is_empty());
         let mut previous = PreviousRows::new(&batch);
         let mut replies = vec![v1::BatchItemReply::default(); batch.items.len()];
         let mut waiting = batch.items.into_iter().enumerate();
@@ -198,12 +195,8 @@ impl<C: Caller> Router<C> {
         batch: v1::BatchRequest,
         deadline: Instant,
     ) -> Result<v1::BatchReply, Error> {
-        let positions: Result<Vec<Bytes>, Error> =
-            batch.items.iter().map(|item| Ok(position(keyspace.layout, query::key_of_item(item)?))).collect();
-        let positions = positions?;
-        // From feature level 3 on, the leader for the first key coordinates the batch.
-        let located = |map: &Map| if map.feature_level() >= Level::THIRD { 1 } else { positions.len() };
-        let locate = |map: &Map, _: &Op| one_partition(map, keyspace, positions.iter().take(located(map)));
+        // The leader for the first key coordinates the batch.
+        let locate = |map: &Map, write: &Op| Ok(partition_of(map, keyspace, write));
         match self.partitions().write(&locate, &mut Op::Write(batch), None, deadline).await?.result {
             Answer::Batch(reply) => Ok(reply),
             _ => Err(outcome_unknown(mismatched())),
@@ -272,10 +265,10 @@ fn write_of(
     }
 }
 
-/// The partition of a request that [`write_of`] has made.
+/// The partition of the first key of a write.
 fn partition_of(map: &Map, keyspace: KeyspaceInfo, write: &Op) -> Option<PartitionId> {
     let key = match write {
-        Op::Write(alone) => key_of_item(alone.items.first()?),
+        Op::Write(batch) => key_of_item(batch.items.first()?),
         write => write.key(),
     };
     keyspace.locate(map, key?)
@@ -310,34 +303,4 @@ fn alone(
         part: session.is_some(),
         ..Default::default()
     }
-}
-
-/// The partition that holds all positions; `None` if the map has no partition for one of them.
-///
-/// # Errors
-/// `CROSS_PARTITION` if they lie in several.
-pub(super) fn one_partition<'a>(
-    map: &Map,
-    keyspace: KeyspaceInfo,
-    positions: impl Iterator<Item = &'a Bytes>,
-) -> Result<Option<PartitionId>, Error> {
-    let mut keys: BTreeMap<PartitionId, usize> = BTreeMap::new();
-    for position in positions {
-        let Some(partition) = map.locate(keyspace.id, position) else { return Ok(None) };
-        *keys.entry(partition.id).or_default() += 1;
-    }
-    if keys.len() > 1 {
-        let keys: Vec<String> = keys.iter().map(|(partition, keys)| format!("{partition}: {keys}")).collect();
-        return Err(Error::new(
-            ErrorKind::CrossPartition,
-            format!(
-                "the keys of the atomic batch lie in {} partitions ({}), which needs feature level 3: install a newer \
-                 release on every node, then run `meridian cluster upgrade`; or send atomic=false",
-                keys.len(),
-                keys.join(", ")
-            ),
-        )
-        .with("split", keys.join(", ")));
-    }
-    Ok(keys.into_keys().next())
 }

@@ -43,7 +43,6 @@ impl Question<'_> {
     }
 
     /// Implements [`Caller::call`] for a caller that implements `send` itself.
-    #[doc(hidden)]
     pub async fn send_by(self, caller: &impl Caller, to: NodeId, deadline: Instant) -> Result<v1::Reply, Error> {
         let op = &self.op.clone().into();
         caller.send(to, Outgoing { route: self.route, op }, deadline).await.map(Into::into)
@@ -68,8 +67,7 @@ const PING_TOKENS: v1::Tokens = v1::Tokens { first: 1, last: 0 };
 impl Outgoing<'_> {
     /// Asks who leads a partition. Any node answers at once, with `NOT_LEADER` and its hint, or with `NO_QUORUM`.
     ///
-    /// A ping is an `OpenSession` with a marked route. So it needs no permission, and nodes up to release 0.4 answer it
-    /// too: with a session, which costs them nothing.
+    /// A ping is an `OpenSession` with a marked route. So it needs no permission.
     pub(super) fn ping(partition: PartitionId) -> Self {
         static OP: Op = Op::OpenSession(v1::OpenSessionRequest {});
         Self { route: Some(v1::Route { partition: partition.0, tokens: Some(PING_TOKENS) }), op: &OP }
@@ -115,7 +113,6 @@ pub trait Caller: Send + Sync + 'static {
 
     /// As [`Self::call`], for any operation. The router calls this. The callers of Meridian implement it, so that nothing
     /// is translated on the way.
-    #[doc(hidden)]
     fn send(
         &self,
         to: NodeId,
@@ -132,7 +129,6 @@ pub trait Caller: Send + Sync + 'static {
     /// returns, so their answers can be awaited one after the other.
     ///
     /// `None`: nothing was sent. The router then calls [`Self::send`] for each write.
-    #[doc(hidden)]
     fn send_bundle(
         &self,
         _to: NodeId,
@@ -144,14 +140,12 @@ pub trait Caller: Send + Sync + 'static {
     }
 
     /// Begins to connect to a node that may soon get requests.
-    #[doc(hidden)]
     fn prepare(&self, _node: NodeId) {}
 
     /// The map of the cluster and the known leaders.
     fn routing(&self) -> &Routing;
 
     /// Whether the caller knows by itself that a quorum of the partition is out of contact. Only nodes do.
-    #[doc(hidden)]
     fn has_lost(&self, _partition: PartitionId) -> bool {
         false
     }
@@ -162,13 +156,11 @@ pub trait Caller: Send + Sync + 'static {
 
     /// Waits until [`Self::routing`] has the map of a node that is in contact with the placement driver. Only then does the
     /// router say that a keyspace does not exist.
-    #[doc(hidden)]
     fn confirm_map(&self, _deadline: Instant) -> BoxFuture<'_, Result<(), Error>> {
         Box::pin(std::future::ready(Ok(())))
     }
 
     /// Begins to look for a newer map, without waiting for it.
-    #[doc(hidden)]
     fn doubt_map(&self) {}
 
     /// Whether the router repeats requests that a node refused with `OVERLOADED`.
@@ -183,71 +175,59 @@ pub trait Caller: Send + Sync + 'static {
 
     /// Whether [`Self::send`] wakes a request that waits for long, with a [reminder](super::reminder). Otherwise the router
     /// sets a timer for each request.
-    #[doc(hidden)]
     fn reminds(&self) -> bool {
         false
     }
 
     /// Whether a request can wait for a connection until its deadline. Only its error then tells that it was never sent.
-    #[doc(hidden)]
     fn queues_requests(&self) -> bool {
         false
     }
 
     /// The round trip to the cluster, as far as it is known.
-    #[doc(hidden)]
     fn round_trip(&self) -> Duration {
         Duration::ZERO
     }
 
     /// The round trip to one node, if the caller knows it without sending anything.
-    #[doc(hidden)]
     fn round_trip_to(&self, _node: NodeId) -> Option<Duration> {
         None
     }
 
     /// How many messages were sent, if requests share them. Weak reads then change their replica only between two messages.
-    #[doc(hidden)]
     fn messages_sent(&self) -> Option<u64> {
         None
     }
 
     /// Whether the router measures round trips with pings. [`Self::round_trip_to`] is only its first guess then.
-    #[doc(hidden)]
     fn needs_pings(&self) -> bool {
         false
     }
 
     /// Whether a read or write may come without a route, so that the node forwards it. Nodes do that only for clients.
-    #[doc(hidden)]
     fn may_omit_route(&self) -> bool {
         false
     }
 
     /// Whether the router notes which answers it has to acknowledge when its client is closed. A server is never closed.
-    #[doc(hidden)]
     fn can_be_closed(&self) -> bool {
         false
     }
 
     /// How far each stream of pages reads ahead. A server has the streams of many clients.
-    #[doc(hidden)]
     fn reach(&self) -> super::Reach {
         super::Reach::default()
     }
 
     /// Most bytes of the next page. A server makes pages shorter while it has little memory for answers.
-    #[doc(hidden)]
     fn page_bytes_max(&self) -> usize {
         usize::MAX
     }
 
     /// Called for each strong read of several partitions, with the way in which it has ended. A server counts these.
-    #[doc(hidden)]
     fn count_moment(&self, _how: &'static str) {}
 
     /// Also called for such a read if it is not one moment, with the kind of the error that has prevented it.
-    #[doc(hidden)]
     fn note_torn_read(&self, _error: &str) {}
 
     /// Called with the bytes of each page that the router packs itself. A server counts these bytes until they are

@@ -31,8 +31,8 @@ use super::{
 };
 use crate::consistency::Serve;
 use meridian_base::{
-    error::{Error, ErrorKind, Outcome},
-    key::{NodeId, PartitionId},
+    error::{Error, ErrorKind},
+    key::PartitionId,
     plant::{Bug, planted},
 };
 use meridian_placement::{Map, Partition};
@@ -462,7 +462,7 @@ impl<C: Caller> Dispatcher<C> {
         }
         let (hint, is_elsewhere) = (error.hint, error.kind() == ErrorKind::WrongPartition);
         attempts.note_partition(partition);
-        attempts.fail(request, node, explain_old_node(request.op, node, error))?;
+        attempts.fail(request, node, error)?;
         if let Some(hint) = hint {
             self.replicas.routing().learn(&hint);
             if is_elsewhere && hint.map_version > map_version {
@@ -554,16 +554,4 @@ fn unless_outdated(
         attempts.last_resort = Some(Box::new(reply));
     }
     Err(old_replicas::refusal(from))
-}
-
-/// Says what to do if the release of a node does not know an operation. Other errors stay as they are.
-fn explain_old_node(op: &Op, node: NodeId, error: Error) -> Error {
-    if !op::is_unknown(op, &error) {
-        return error;
-    }
-    let method = op.facts().method;
-    let message = format!(
-        "{node} does not know {method}: install a newer release on every node, then run `meridian cluster upgrade`"
-    );
-    Error { outcome: op.is_write().then_some(Outcome::NotApplied), ..Error::new(ErrorKind::VersionMismatch, message) }
 }

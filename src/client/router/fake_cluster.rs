@@ -117,7 +117,12 @@ impl FakeCluster {
     /// Makes a cluster of three nodes, with partitions that end at these positions. Each has a replica on every node,
     /// and node 1 leads.
     pub(super) fn new(layout: Layout, split_at: &[Bytes]) -> Arc<Self> {
-        let mut state = ClusterState { layout: Some(layout), rows_max: usize::MAX, ..ClusterState::default() };
+        let mut state = ClusterState {
+            layout: Some(layout),
+            rows_max: usize::MAX,
+            level: Level::LATEST,
+            ..ClusterState::default()
+        };
         let mut start = Bytes::new();
         for end in split_at.iter().cloned().map(Some).chain([None]) {
             let span = Span::new(start.clone(), end.clone());
@@ -310,7 +315,7 @@ impl ClusterState {
             }
             request::Op::Scan(scan) => self.scan(part, tokens, &scan, read).map(reply::Result::Scan),
             request::Op::Count(count) => {
-                let (rows, covered) = self.look(part, tokens, count.range.as_ref(), false, self.rows_max)?;
+                let (rows, covered) = self.look(part, tokens, count.range.as_ref(), false, usize::MAX)?;
                 let (count, covered) = (rows.len() as u64, Some(covered));
                 Ok(reply::Result::Count(v1::CountReply { count, reads: vec![read], covered }))
             }
@@ -482,9 +487,7 @@ impl ClusterState {
             }
             request::Op::Write(batch) => {
                 assert!(batch.atomic, "batches that are not atomic come as single writes");
-                for item in &batch.items {
-                    self.owns(part, query::key_of_item(item)?)?;
-                }
+                self.owns(part, query::key_of_item(&batch.items[0])?)?;
                 Ok(reply::Result::Batch(v1::BatchReply { applied: true, ..Default::default() }))
             }
             other => panic!("not used in tests: {other:?}"),

@@ -51,22 +51,16 @@ mod verify;
 mod watch;
 mod write_sessions;
 
-#[doc(hidden)]
 pub use attempts::PARTICIPANT_FACT;
-#[doc(hidden)]
 pub use caller::{Awaited, Outgoing};
 pub use caller::{Caller, Question};
 pub(crate) use dispatcher::FirstAttempt;
 pub(crate) use fields::{newest_version, time_of};
 pub(crate) use ranges::add_check;
-#[doc(hidden)]
 pub use ranges::{ReadAhead, Steps};
 pub use reach::Reach;
-#[doc(hidden)]
 pub use slow::{reminder, window::Window};
-#[doc(hidden)]
 pub use transact::positions_of_range;
-#[doc(hidden)]
 pub use watch::{OLDEST_TOKEN_FACT, RowWatch, WatchBatch};
 
 use self::{dispatcher::REFRESH_MAX, partition_client::PartitionClient};
@@ -75,6 +69,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use meridian_base::{
     error::{Error, ErrorKind, Outcome},
+    feature::Level,
     key::{KeyKind, KeyspaceId, Layout, PartitionId, position},
 };
 use meridian_placement::{Map, map::DRIVER_KEYSPACE};
@@ -83,7 +78,7 @@ use meridian_proto::{
     v1,
 };
 use std::{fmt, sync::Arc};
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep_until, timeout_at};
 
 /// Executes requests of the API by asking the nodes that can serve them. Cheap to clone; clones share their knowledge
 /// of the cluster.
@@ -116,6 +111,11 @@ impl KeyspaceInfo {
         // Servers refuse requests of clients for other internal keyspaces, and clients do not know any.
         let found = map.keyspace_by_name(name).filter(|keyspace| keyspace.id != DRIVER_KEYSPACE);
         found.map(|keyspace| Self { id: keyspace.id, kind: keyspace.kind, layout: keyspace.layout })
+    }
+
+    /// As [`Self::find`], for an operation that has not [checked the level](Router::check_level).
+    fn find_usable(map: &Map, name: &str) -> Option<Self> {
+        Self::find(map, name).filter(|_| !is_level_too_low(map))
     }
 
     /// The partition of a key.
@@ -166,7 +166,6 @@ impl<C: Caller> Router<C> {
     /// The futures of a plain read or write are kept small, because one exists for each request under way. So `op` is
     /// passed by reference, and the futures of all other operations are boxed, here and in the functions that this one
     /// calls.
-    #[doc(hidden)]
     pub async fn execute_op(&self, op: &mut Op, deadline: Instant) -> Result<Answer, Error> {
         use std::mem::take;
         match op {
@@ -197,7 +196,6 @@ impl<C: Caller> Router<C> {
     }
 
     /// Executes a count, a range delete or a snapshot, as [`Self::execute_op`] does.
-    #[doc(hidden)]
     pub async fn execute_in_steps(&self, op: &mut Op, steps: &Steps) -> Result<Answer, Error> {
         use std::mem::take;
         match op {
@@ -211,7 +209,6 @@ impl<C: Caller> Router<C> {
     }
 
     /// Executes a write to one row, as [`Self::execute_op`] does.
-    #[doc(hidden)]
     pub async fn write_row(&self, op: &mut Op, deadline: Instant) -> Result<v1::WriteReply, Error> {
         let written = async {
             let keyspace = self.keyspace(op.keyspace(), deadline).await?;
@@ -227,12 +224,19 @@ impl<C: Caller> Router<C> {
     }
 
     /// Finds a keyspace by its name. If the map has none, makes sure that the map is current.
+    ///
+    /// Every operation on rows begins here, so this also checks the [level](Self::check_level) of the cluster.
     async fn keyspace(&self, name: &str, deadline: Instant) -> Result<KeyspaceInfo, Error> {
         let name = query::keyspace_name(name);
-        match self.find_keyspace(name) {
-            (Some(keyspace), _) => Ok(keyspace),
-            (None, _) => Box::pin(self.keyspace_in_newer_map(name, deadline)).await,
+        if let Some(keyspace) = KeyspaceInfo::find_usable(&self.routing().look(), name) {
+            return Ok(keyspace);
         }
+
+        Box::pin(async {
+            let found = self.keyspace_in_newer_map(name, deadline).await;
+            self.check_level(deadline).await.and(found)
+        })
+        .await
     }
 
     async fn keyspace_in_newer_map(&self, name: &str, deadline: Instant) -> Result<KeyspaceInfo, Error> {
@@ -280,6 +284,45 @@ impl<C: Caller> Router<C> {
         let map = self.routing().look();
         (KeyspaceInfo::find(&map, name), map.version())
     }
+
+    /// Refuses a cluster below [`Level::OLDEST`]. Its nodes may silently ignore a field, such as the TTL of an increment.
+    ///
+    /// The first map names the level, so this needs no request of its own. A refusal is not remembered: the same client works as
+    /// soon as it has a map with a higher level.
+    ///
+    /// # Errors
+    /// `VERSION_MISMATCH`, or why no node has confirmed the map.
+    pub(crate) async fn check_level(&self, deadline: Instant) -> Result<(), Error> {
+        if !is_level_too_low(&self.routing().look()) {
+            return Ok(());
+        }
+
+        // The node that sends the map may have missed an upgrade, or the upgrade may be ending just now.
+        let until = deadline.min(Instant::now() + REFRESH_MAX);
+        let confirmed = self.caller().confirm_map(deadline).await;
+        let mut map = self.routing().map();
+        while is_level_too_low(&map) && timeout_at(until, self.routing().newer_than(map.version())).await.is_ok() {
+            map = self.routing().map();
+        }
+        if !is_level_too_low(&map) {
+            return Ok(());
+        }
+
+        let level = map.feature_level();
+        let cause = format!("the cluster has feature level {level}, and this client needs level {}", Level::OLDEST);
+        if let Err(error) = confirmed {
+            let message = format!("no node has confirmed the map of this client, by which {cause}");
+            return Err(Error { message: message.into(), ..error });
+        }
+        let message =
+            format!("{cause}: upgrade the nodes that run an older release, then run `meridian cluster upgrade`");
+        Err(Error::new(ErrorKind::VersionMismatch, message).with("feature_level", level))
+    }
+}
+
+/// Whether this map names a level that this release cannot work with. The empty map of a new client names none.
+fn is_level_too_low(map: &Map) -> bool {
+    map.feature_level() < Level::OLDEST && map.version() > 0
 }
 
 /// Sets the outcome `NotApplied` unless the error already has one.

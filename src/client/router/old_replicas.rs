@@ -1,7 +1,7 @@
 //! Weak reads at replicas that are older than the map by which they were routed.
 //!
 //! A node compares its replica with its own map. Only the router knows whether its map is newer still, so it compares the answer
-//! again, and asks another replica. That also protects against nodes before release 0.7, which compare nothing.
+//! again, and asks another replica.
 //!
 //! An eventual read must work with any one replica. So an old state is its last resort, even that of the partition from which
 //! the rows were split off.

@@ -99,13 +99,7 @@ impl<C: Caller> PartitionClient<C> {
         if degrades {
             return Box::pin(self.read_or_degrade(locate, op, tokens, serve, deadline)).await;
         }
-        let mut reply = self.dispatcher.send(&PartitionRequest::read(locate, op, tokens, serve, deadline)).await;
-        if op.options().is_some_and(|options| options.at != 0)
-            && let Ok(reply) = &mut reply
-        {
-            check_is_past(reply)?;
-        }
-        reply
+        self.dispatcher.send(&PartitionRequest::read(locate, op, tokens, serve, deadline)).await
     }
 
     async fn read_or_degrade(
@@ -353,18 +347,4 @@ fn set_session(op: &mut Op, new: Option<v1::WriteSession>) {
 fn is_session_refused(error: &Error) -> bool {
     matches!(error.kind(), ErrorKind::SessionExpired | ErrorKind::SessionAhead)
         && error.outcome == Some(Outcome::NotApplied)
-}
-
-/// Refuses the answer of an older node to a read at a time: it has ignored the time, and sent the current rows.
-fn check_is_past(reply: &mut PartitionReply) -> Result<(), Error> {
-    let mut is_past = true;
-    for_each_read(&mut reply.result, |read| is_past &= read.at != 0);
-    if is_past {
-        return Ok(());
-    }
-    let message = format!(
-        "{} cannot read at a time: install a newer release on every node, then run `meridian cluster upgrade`",
-        reply.node
-    );
-    Err(Error::new(ErrorKind::VersionMismatch, message))
 }

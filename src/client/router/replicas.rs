@@ -9,7 +9,6 @@ use super::{
 use crate::{consistency::Serve, routing::Routing};
 use meridian_base::{
     error::{Error, ErrorKind},
-    feature::Level,
     key::{NodeId, PartitionId},
 };
 use meridian_placement::Partition;
@@ -122,16 +121,9 @@ impl<C: Caller> Replicas<C> {
     pub(super) fn compares_distances(&self, partition: &Partition, serve: Serve) -> bool {
         match serve {
             Serve::Leader | Serve::LeaderFirst => false,
-            Serve::LeaderOrNearer => self.may_prefer_followers() && partition.members.len() > 1,
+            Serve::LeaderOrNearer => self.distances.is_any_far() && partition.members.len() > 1,
             Serve::NearestFirst => self.own_member(partition).is_none() && partition.members.len() > 1,
         }
-    }
-
-    /// Whether a follower can answer a linearizable read sooner than its leader. Below feature level 5 it may need two round
-    /// trips to the leader, because it asks only one question at a time.
-    #[inline]
-    fn may_prefer_followers(&self) -> bool {
-        self.distances.is_any_far() && self.routing().look().feature_level() >= Level::FIFTH
     }
 
     /// The node that the caller prefers, if it is a member.
@@ -153,7 +145,7 @@ impl<C: Caller> Replicas<C> {
     fn leader_or_nearer(&self, partition: &Partition, asked: &BTreeSet<NodeId>) -> Option<NodeId> {
         let leader = self.routing().leader(partition.id)?.node;
         // A follower that could not serve the read has not reached the leader. Another one would do no better.
-        let may_be_nearer = asked.is_empty() && self.may_prefer_followers() && !self.has_hot_rows(partition.id);
+        let may_be_nearer = asked.is_empty() && self.distances.is_any_far() && !self.has_hot_rows(partition.id);
         let near = may_be_nearer.then(|| self.nearest(partition, Serve::LeaderOrNearer, asked)).flatten();
         Some(near.filter(|near| self.distances.is_much_nearer(*near, leader)).unwrap_or(leader))
     }

@@ -68,7 +68,7 @@ impl<C: Caller> Router<C> {
         time: Range<Instant>,
     ) -> Option<FirstAttempt> {
         let map = self.routing().look();
-        let keyspace = KeyspaceInfo::find(&map, query::keyspace_name(keyspace))?;
+        let keyspace = KeyspaceInfo::find_usable(&map, query::keyspace_name(keyspace))?;
         query::check_key(keyspace.kind, key).ok().filter(|()| key.len() <= FIRST_KEY_BYTES_MAX)?;
         let partition = map.partition(keyspace.locate(&map, key)?)?;
         self.partitions().dispatcher.first_attempt(

@@ -10,7 +10,6 @@ use crate::{progress::range::Coverage, query};
 use bytes::Bytes;
 use meridian_base::{
     error::{Error, ErrorKind},
-    feature::Level,
     key::{KeyspaceId, Layout, PartitionId, Span, position, position_of_token, printable, successor},
 };
 use meridian_placement::Map;
@@ -81,9 +80,7 @@ pub(super) fn one_partition<'a>(
             Located::Unknown => return Ok(None),
             Located::In(partition) if found.is_none_or(|found| found == partition) => found = Some(partition),
             Located::In(_) | Located::Several => {
-                let message = "the rows of the transaction lie in several partitions, which needs feature level 3: install \
-                               a newer release on every node, then run `meridian cluster upgrade`";
-                return Err(Error::new(ErrorKind::CrossPartition, message));
+                return Err(Error::new(ErrorKind::CrossPartition, "the partition of these rows was split"));
             }
         }
     }
@@ -134,7 +131,6 @@ impl<C: Caller> Router<C> {
             let item =
                 write.item.as_ref().ok_or_else(|| Error::field("writes", "a write of the transaction is empty"))?;
             let key = query::key_of_item(item)?;
-            // The replica would refuse this too, but with the reason and the field by which `op::is_unknown` knows an old node.
             if !written.insert((keyspaces[&write.keyspace].id, key)) {
                 let message =
                     format!("{} is written twice; the keys of a transaction must be distinct", printable(key));
@@ -143,20 +139,17 @@ impl<C: Caller> Router<C> {
             of_key(&write.keyspace, key)
         });
         let writes = writes.collect::<Result<Vec<Place>, Error>>()?;
-        self.commit(request, &[writes, rows, ranges].concat(), deadline).await
+        self.commit(request, &writes[0], deadline).await
     }
 
-    /// Makes the writes of a transaction, if all that it has read is unchanged. `places` begins with its first write.
+    /// Makes the writes of a transaction, if all that it has read is unchanged. The partition of the `first` write decides.
     async fn commit(
         &self,
         request: v1::TransactRequest,
-        places: &[Place],
+        first: &Place,
         deadline: Instant,
     ) -> Result<v1::TransactReply, Error> {
-        let locate = |map: &Map, _: &Op| match map.feature_level() >= Level::THIRD {
-            true => one_partition(map, places.iter().take(1)),
-            false => one_partition(map, places.iter()),
-        };
+        let locate = |map: &Map, _: &Op| one_partition(map, [first].into_iter());
         let keyspace = request.writes[0].keyspace.clone();
         let mut op = Op::Transact(op::Transact { keyspace, request, answer_bytes_max: 0 });
         match self.partitions().write(&locate, &mut op, None, deadline).await?.result {

@@ -133,7 +133,6 @@ impl<C: Caller> Router<C> {
     ///
     /// # Errors
     /// `KEYSPACE_UNKNOWN`, `PAGE_TOKEN_INVALID`, and as for the range of a scan.
-    #[doc(hidden)]
     pub async fn watch(&self, mut request: v1::WatchRowsRequest) -> Result<RowWatch<C>, Error> {
         let keyspace = self.keyspace(&request.keyspace, Instant::now() + BEGIN_DEADLINE).await?;
         let whole = query::span_of_query(keyspace.kind, request.range.as_ref(), &request.prefix)?;
@@ -170,7 +169,6 @@ impl<C: Caller> Router<C> {
     ///
     /// # Errors
     /// `KEYSPACE_UNKNOWN`.
-    #[doc(hidden)]
     pub async fn changes_between(
         &self,
         keyspace: String,
@@ -372,7 +370,7 @@ impl<C: Caller> RowWatch<C> {
                 self.waiting.insert(part.cell);
                 (0, WAIT)
             } else {
-                // With any `until`, a cluster that cannot order changes refuses the first question.
+                // An ordered watch makes the partition reach the time 1, because a read would take 0 for the present.
                 (self.request.ordered.into(), Duration::ZERO)
             };
             self.send(part, seen, waits_for, false);
@@ -454,20 +452,12 @@ impl<C: Caller> Router<C> {
         deadline: Instant,
     ) -> Result<(Coverage, v1::Changes), Error> {
         let range = Some(query::range_of_span(&part.span));
-        let until = changes.until;
         let op = Op::Watch(op::Watch { keyspace: name, range, query: changes, ..Default::default() });
         let locate = |map: &Map, _: &Op| Ok(query::partition_at(map, keyspace.id, &part.edge).map(|(id, _)| id));
         let tokens = (keyspace.layout == Layout::Hashed).then(|| query::tokens_to_pb(&part.tokens)).flatten();
         let answer = self.partitions().poll(&locate, &op, tokens, deadline).await?;
         let Answer::Scan(answer) = answer.result else { return Err(mismatched()) };
-        let changes = answer.changes.filter(|changes| changes.until == until).ok_or_else(|| {
-            let message = format!(
-                "a node runs a release that cannot watch keys{}; when all nodes run the new release, run `meridian \
-                 cluster upgrade`",
-                if until > 0 { " in order" } else { "" }
-            );
-            Error::new(ErrorKind::VersionMismatch, message)
-        })?;
+        let changes = answer.changes.ok_or_else(mismatched)?;
         Ok((query::coverage_of_pb(answer.covered.as_ref())?, changes))
     }
 }

@@ -92,7 +92,7 @@ impl TestCluster {
         match self.next_line().await {
             Some(answer) if answer == "ok" => Ok(()),
             Some(answer) => Err(io::Error::other(answer)),
-            None => Err(io::Error::other("the cluster does not answer; is `meridian` older than 0.7?")),
+            None => Err(io::Error::other("the cluster does not answer")),
         }
     }
 

@@ -28,7 +28,6 @@ use futures_util::{
 use hot_rows::Place;
 use meridian_base::{
     error::{ErrorKind, Outcome},
-    feature::Level,
     key::Span,
 };
 use meridian_env as env;
@@ -135,8 +134,8 @@ impl Client {
     ///
     /// # Errors
     /// Those of `body`; `TRANSACTION_CONFLICT` if rows kept changing until the deadline; `ROW_LOCKED` if another
-    /// transaction kept one locked; `CROSS_PARTITION` below feature level 3; `CLUSTER_MISMATCH` for a keyspace or a lock
-    /// of another cluster. See [`Error::outcome`].
+    /// transaction kept one locked; `CLUSTER_MISMATCH` for a keyspace or a lock of another cluster. See
+    /// [`Error::outcome`].
     pub async fn transaction<T, F>(&self, body: impl FnMut(Transaction) -> F) -> Result<T, Error>
     where
         F: Future<Output = Result<T, Error>>,
@@ -487,7 +486,7 @@ impl Transaction {
         self.write(keyspace, key.into_key(), PendingWrite::Increment { delta, ttl_ms: 0 });
     }
 
-    /// As [`Self::increment`]. A counter that does not expire yet is removed after `ttl`. Needs feature level 5.
+    /// As [`Self::increment`]. A counter that does not expire yet is removed after `ttl`.
     pub fn increment_for<K: KeyType>(&self, keyspace: &Keyspace<K>, key: impl IntoKey<K>, delta: i64, ttl: Duration) {
         self.write(keyspace, key.into_key(), PendingWrite::Increment { delta, ttl_ms: millis(ttl) });
     }
@@ -598,10 +597,6 @@ impl Transaction {
     /// Ends the transaction. If something has changed, returns what. With `yields`, a row that it writes counts as changed
     /// if another transaction had its turn there.
     async fn commit(&self, yields: bool) -> Result<Result<(), String>, Error> {
-        if self.run.state.lock().writes.values().any(PendingWrite::is_increment_with_ttl) {
-            Box::pin(self.run.client.check_level(Level::FIFTH, self.run.deadline)).await.map_err(not_applied)?;
-        }
-
         let (request, required, session, written) = {
             let mut state = self.run.state.lock();
             if let Some(refusal) = state.refusal.take() {

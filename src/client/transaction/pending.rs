@@ -42,10 +42,6 @@ impl PendingWrite {
         }
     }
 
-    pub(super) const fn is_increment_with_ttl(&self) -> bool {
-        matches!(self, Self::Increment { ttl_ms: 1.., .. })
-    }
-
     /// Combines this write with the earlier one of its row.
     pub(super) fn after(self, earlier: Option<&Self>) -> Result<Self, Error> {
         match (earlier, &self) {

@@ -16,13 +16,12 @@
 //! read, which becomes that of the run. A run that reads `a` and then `b` verifies only `a`.
 //!
 //! A transaction over several partitions can get a version below the time of a read at which it was still open. So the time of
-//! a partition with locks proves nothing. Nor does any time below feature level 5: see [`Reads::at_level`].
+//! a partition with locks proves nothing.
 
 use crate::router::{mismatched, time_of};
 use bytes::Bytes;
 use meridian_base::{
     error::Error,
-    feature::Level,
     key::Version,
     plant::{Bug, planted},
 };
@@ -77,19 +76,9 @@ pub struct Reads {
     checks_sent: usize,
     /// The check of the last read, if that read can be the next moment of the run.
     last_alone: Option<Check>,
-    /// Whether an answer may state an older epoch than its rows have.
-    doubts_epochs: bool,
 }
 
 impl Reads {
-    /// For a cluster that had this feature level before the first read.
-    ///
-    /// A node of release 0.4 states the epoch of its map, which learns of a merge later than the rows do. Only level 5
-    /// excludes such nodes. Below it, each read but the first needs a verify.
-    pub fn at_level(level: Level) -> Self {
-        Self { doubts_epochs: level < Level::FIFTH, ..Self::default() }
-    }
-
     /// How to send the next read.
     pub fn view(&self) -> View {
         self.view
@@ -140,7 +129,7 @@ impl Reads {
     /// Counts an answer. `single` is its check, if it has one check from one partition.
     fn note_answer(&mut self, sent: View, single: Option<Check>) {
         let follows_all = sent.answers == self.view.answers || planted(Bug::VerifySkipsConcurrentRead);
-        self.last_alone = single.filter(|_| follows_all && sent.at == 0 && !self.doubts_epochs);
+        self.last_alone = single.filter(|_| follows_all && sent.at == 0);
         self.view.answers += 1;
     }
 
@@ -159,7 +148,7 @@ impl Reads {
 
     /// Whether the partition of this read had reached `time` before the moment of the run.
     fn is_before_moment(&self, read: &v1::ReadInfo, time: Version) -> bool {
-        !self.doubts_epochs && self.proved.get(&partition_of(read)).is_some_and(|proved| time <= *proved)
+        self.proved.get(&partition_of(read)).is_some_and(|proved| time <= *proved)
     }
 
     /// Decides whether the checks after the first `before` are proved.
@@ -322,17 +311,6 @@ mod tests {
         assert!(add(&mut reads, 5, locked.clone()));
         assert!(!add(&mut reads, 5, at(1, 9)));
         assert!(add(&mut begun(), 5, locked), "these locks came after the first read");
-    }
-
-    #[test]
-    fn below_feature_level_5_no_time_proves_a_read() {
-        for (level, is_proved) in [(Level::FOURTH, false), (Level::FIFTH, true)] {
-            let mut reads = Reads::at_level(level);
-            assert!(add(&mut reads, 5, at(1, 9)), "one read is one moment");
-            assert_eq!(add(&mut reads, 5, at(1, 9)), is_proved);
-            verify(&mut reads);
-            assert_eq!(add_page(&mut reads, &[at(1, 9)]), is_proved);
-        }
     }
 
     #[test]

@@ -20,7 +20,6 @@ use futures_util::{
 };
 use meridian_base::{
     error::{self, ErrorKind, Outcome},
-    feature::Level,
     key::{Version, printable},
 };
 use meridian_proto::{
@@ -122,14 +121,13 @@ impl State {
 impl Run {
     pub(super) fn new(client: Client, deadline: Instant, pinning: Pinning) -> Arc<Self> {
         let pinned = pinning.pins_at_start().then(BTreeSet::new);
-        let reads = Reads::at_level(level_of(&client));
-        Arc::new(Self { client, deadline, state: Mutex::new(State { reads, pinning, pinned, ..State::default() }) })
+        Arc::new(Self { client, deadline, state: Mutex::new(State { pinning, pinned, ..State::default() }) })
     }
 
     /// Forgets all reads, so that the code makes them again.
     pub(super) fn forget_reads(&self) {
         let mut state = self.state.lock();
-        state.reads = Reads::at_level(level_of(&self.client));
+        state.reads = Reads::default();
         state.rows.clear();
     }
 
@@ -272,10 +270,6 @@ impl Run {
     }
 
     async fn snapshot(&self, keyspaces: &BTreeSet<String>) -> Option<Version> {
-        // Below this level, a later write can still get a version before the time of a snapshot.
-        if level_of(&self.client) < Level::THIRD {
-            return None;
-        }
         let request = v1::SnapshotRequest { keyspaces: keyspaces.iter().cloned().collect() };
         match self.client.run(Op::Snapshot(request), SNAPSHOT_MAX.min(self.left() / 4)).await {
             Ok(Answer::Snapshot(reply)) => Some(reply.at).filter(|at| *at != 0),
@@ -309,11 +303,6 @@ impl Run {
         state.pinned = snapshot.map(|(_, keyspaces)| keyspaces);
         Ok(())
     }
-}
-
-/// The feature level in the client's map. That of the cluster may be higher already.
-fn level_of(client: &Client) -> Level {
-    client.router().routing().look().feature_level()
 }
 
 pub(super) fn not_applied(error: impl Into<error::Error>) -> Error {

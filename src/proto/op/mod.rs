@@ -17,7 +17,7 @@ mod wire;
 pub use facts::{
     Facts, KEYSPACE_DEFAULT, Keys, Mode, Rows, SHORT_HOLD, Touch, key_of_item, keyspace_name, keyspace_of_item,
 };
-pub use wire::{Decoder, Reply, Request, is_unknown, unknown};
+pub use wire::{Decoder, Reply, Request, unknown};
 
 use crate::v1;
 use bytes::Bytes;
@@ -54,7 +54,7 @@ table! {
         /// Finds the time of a snapshot.
         Snapshot(v1::SnapshotRequest) = 21,
     }
-    // Release 0.2 sends these inside the messages of other operations.
+    // These travel inside the messages of other operations.
     wrapped {
         /// Ends a transaction.
         Transact(Transact),

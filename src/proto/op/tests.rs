@@ -1,7 +1,6 @@
 //! Operations have the bytes of the API's messages, and name all that they touch.
 
 use super::*;
-use meridian_base::error::Error;
 use prost::{
     Message as _,
     encoding::{self, WireType},
@@ -75,7 +74,7 @@ fn each_operation_is_the_method_of_its_name_and_has_a_session_if_it_writes() {
 }
 
 #[test]
-fn operations_inside_of_others_are_read_and_written_as_release_0_2_does() {
+fn operations_inside_of_others_keep_their_bytes() {
     let (keyspace, session) = (|| "k".to_owned(), Some(v1::WriteSession { sequence: 7, ..Default::default() }));
     let write = v1::BatchRequest {
         keyspace: keyspace(),
@@ -122,12 +121,4 @@ fn a_request_touches_the_keys_of_its_range_that_have_its_prefix() {
     assert_eq!(touched(&op(None), false), ["read default/eu*"]);
     assert_eq!(touched(&op(None), true), ["read default/eu*"]);
     assert_eq!(touched(&op(Some(v1::KeyRange::default())), true), ["read default/eu* in range"]);
-}
-
-#[test]
-fn an_older_node_is_recognized_by_reason_and_field() {
-    let empty = Error::field("items", "any words");
-    assert!(is_unknown(&Op::Transact(Transact::default()), &empty));
-    assert!(!is_unknown(&Op::Write(v1::BatchRequest::default()), &empty));
-    assert!(is_unknown(&Op::Count(v1::CountRequest::default()), &unknown()));
 }

@@ -1,7 +1,7 @@
 //! Translates between [`Op`] and [`Answer`] on one side, and the bytes and types of the API on the other.
 //!
-//! Only this file knows that three operations travel inside the messages of others, as clients and nodes of release 0.2
-//! send and expect them. A new operation needs no change here.
+//! Only this file knows that three operations travel inside the messages of others. A new operation needs no change
+//! here.
 //!
 //! | operation | travels in | its answer travels in |
 //! |---|---|---|
@@ -20,7 +20,7 @@ use crate::{
     v1::{self, reply, request},
 };
 use bytes::{Buf, BufMut, Bytes};
-use meridian_base::error::{Error, ErrorKind};
+use meridian_base::error::Error;
 use prost::{
     DecodeError, Message,
     encoding::{DecodeContext, WireType, message, uint32, uint64},
@@ -33,18 +33,6 @@ pub type Decoder<T> = fn(Bytes) -> Result<T, DecodeError>;
 #[must_use]
 pub fn unknown() -> Error {
     Error::field("op", "the request is empty or of a kind that this server does not know")
-}
-
-/// Whether a node has answered `op` with this error because its release does not know the operation.
-#[must_use]
-pub fn is_unknown(op: &Op, error: &Error) -> bool {
-    // Release 0.1 sees only the empty batch around a transaction.
-    let missing = match op {
-        Op::Transact(_) => "items",
-        Op::Verify(_) => "keys",
-        _ => "op",
-    };
-    error.kind() == ErrorKind::InvalidField && error.field == missing
 }
 
 /// Gives a batch the keyspace that all its items name.
@@ -101,7 +89,7 @@ impl Op {
                 page_token: token,
                 page_bytes,
                 changes: Some(query),
-                // Release 0.1 ignores `changes`, and answers with rows that nobody needs.
+                // Nodes ignore these two fields beside `changes`. They are part of the recorded bytes of a watch.
                 page_rows: 1,
                 keys_only: true,
                 ..Default::default()

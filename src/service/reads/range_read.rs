@@ -50,7 +50,6 @@ impl<'a> RangeRead<'a> {
         };
         if let Some(scan) = scan {
             query::check_scan(scan)?;
-            query::check_scan_level(scan, call.node.feature_level().get())?;
         }
         let spec = ScanSpec {
             span,

@@ -35,14 +35,6 @@ impl<C: Caller> Router<C> {
         let options = v1::ReadOptions { consistency: target.level as i32, hold_for: owner, ..Default::default() };
         let answers = self.probe_keys(reading, keys, &options).await?;
 
-        // Nodes before release 0.8 keep a history only for watchers, and for ten minutes. A plain read is not worth that.
-        if let Keys::Range(span) = keys
-            && target.is_required
-            && answers.iter().any(|answer| !answer.keeps_history)
-        {
-            return self.latest_time_of(&target.name, span, reading.deadline()).await;
-        }
-
         // In the options of a read, 0 would stand for the present.
         let times = answers.iter().map(|answer| answer.time.max(1));
         Ok(if planted(Bug::MomentOfEarliestPart) { times.min() } else { times.max() }.unwrap_or(1))
@@ -58,11 +50,8 @@ impl<C: Caller> Router<C> {
     ) -> Result<Version, Error> {
         let at = self.hold_history(reading, keys, owner).await?;
         let options = v1::ReadOptions { at, hold_for: SHORT_HOLD, ..Default::default() };
-        match self.probe_keys(reading, keys, &options).await {
-            // Old nodes verify only the present. Their partitions reach the time with their first page.
-            Err(error) if error.kind() != ErrorKind::VersionMismatch => Err(error),
-            _ => Ok(at),
-        }
+        self.probe_keys(reading, keys, &options).await?;
+        Ok(at)
     }
 
     /// Lets the hold of an owner end in some seconds.

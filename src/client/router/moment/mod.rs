@@ -28,7 +28,6 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use meridian_base::{
     error::{Error, ErrorKind},
-    feature::Level,
     key::{PartitionId, Span, Version},
     plant::{Bug, planted},
 };
@@ -230,10 +229,6 @@ impl<C: Caller> Router<C> {
         reading: &mut dyn Reading,
         parts: &[PartRead],
     ) -> Result<Option<Answer>, Error> {
-        if self.routing().look().feature_level() < Level::THIRD {
-            let message = "one moment of several partitions needs feature level 3: run `meridian cluster upgrade`";
-            return Err(Error::new(ErrorKind::VersionMismatch, message));
-        }
         if self.are_unchanged(reading, parts).await? {
             self.caller().count_moment("verified");
             return Ok(None);

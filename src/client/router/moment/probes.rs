@@ -1,7 +1,7 @@
 //! Asks partitions about keys without reading their rows.
 //!
-//! A probe is the verify of a transaction. Older nodes answer it too, and it needs only the right to read its keys. Its answer also
-//! has the time of the partition.
+//! A probe is the verify of a transaction. It needs only the right to read its keys. Its answer also has the time
+//! of the partition.
 
 use super::{
     Keys, Reading, Target,
@@ -39,8 +39,6 @@ pub(super) struct Probed {
     /// Whether all checks hold.
     holds: bool,
     pub(super) time: Version,
-    /// Whether the node has understood `ReadOptions.hold_for`.
-    pub(super) keeps_history: bool,
 }
 
 fn range_probe(target: &Target, covered: &Coverage, rows: u64, read_at: Version) -> Probe {
@@ -166,6 +164,6 @@ impl<C: Caller> Router<C> {
         let verify = op::Verify { keyspace: target.name.clone(), request, options: Some(options.clone()) };
         let reply = self.verify_in_one(&places, verify, deadline).await?;
         let read = reply.reads.first().ok_or_else(mismatched)?;
-        Ok(Probed { holds: reply.applied, time: time_of(read)?, keeps_history: read.is_reserved })
+        Ok(Probed { holds: reply.applied, time: time_of(read)? })
     }
 }

@@ -3,10 +3,7 @@
 //! Partitions can answer with more rows than a page returns. A page checks only the keys that it has passed, so that a
 //! transaction does not fail for rows that it never saw.
 
-use crate::{
-    query,
-    router::{mismatched, time_of},
-};
+use crate::{query, router::mismatched};
 use bytes::Bytes;
 use meridian_base::{error::Error, key::Span};
 use meridian_proto::v1;
@@ -25,9 +22,10 @@ struct OpenCheck {
 
 impl OpenChecks {
     /// Adds the answer of a partition, which covers `span`.
-    pub(super) fn add(&mut self, keyspace: &str, span: &Span, answer: &v1::ScanReply) -> Result<(), Error> {
+    pub(super) fn add(&mut self, span: &Span, answer: &v1::ScanReply) -> Result<(), Error> {
         let keys = answer.rows.iter().map(|row| row.key.clone()).collect();
-        self.0.push(OpenCheck { of_answer: range_check(keyspace, answer)?, span: span.clone(), keys });
+        let of_answer = answer.checks.first().ok_or_else(mismatched)?.clone();
+        self.0.push(OpenCheck { of_answer, span: span.clone(), keys });
         Ok(())
     }
 
@@ -69,21 +67,4 @@ fn joined(lower: &v1::RangeCheck, upper: &v1::RangeCheck) -> Option<Span> {
     let lower = query::coverage_of_pb(lower.part.as_ref()).ok()?.span;
     let upper = query::coverage_of_pb(upper.part.as_ref()).ok()?.span;
     (lower.end == Some(upper.start)).then(|| Span::new(lower.start, upper.end))
-}
-
-/// What a transaction needs to make sure that the range of this answer, which comes from one partition, is unchanged.
-fn range_check(keyspace: &str, answer: &v1::ScanReply) -> Result<v1::RangeCheck, Error> {
-    if let Some(check) = answer.checks.first() {
-        return Ok(check.clone());
-    }
-    // Nodes before release 0.4 make no checks. If a transaction was open, no time is known up to which the range is final.
-    let read = answer.reads.first().ok_or_else(mismatched)?;
-    let has_waited = matches!(read.consistency(), v1::Consistency::Linearizable | v1::Consistency::Lease);
-    let read_at = match read.at {
-        0 if read.has_locks && !has_waited => 0,
-        0 => time_of(read)?,
-        at => at,
-    };
-    let rows = answer.rows.len() as u64;
-    Ok(v1::RangeCheck { keyspace: keyspace.to_owned(), part: answer.covered.clone(), rows, read_at })
 }

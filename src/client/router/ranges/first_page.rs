@@ -63,7 +63,7 @@ impl<C: Caller> Router<C> {
             Box::pin(self.skip_keys(cursor, &mut reads, deadline)).await?;
         }
         let mut page = match first {
-            Some((_, Ok((covered, mut answer)))) if answer.rows.is_empty() && completes(cursor, &covered, &answer) => {
+            Some((_, Ok((covered, mut answer)))) if completes(cursor, &covered, &answer) => {
                 // Most scans end here with their only part, which needs no verify.
                 if !cursor.parts.is_empty() {
                     cursor.note_part(&covered, &answer, true);
@@ -104,7 +104,7 @@ impl<C: Caller> Router<C> {
             if cursor.request.offset == 0 {
                 return Ok(Some((part, Ok((covered, answer)))));
             }
-            if !answer.rows.is_empty() || !answer.packed_rows.is_empty() {
+            if !answer.packed_rows.is_empty() {
                 return Err(mismatched());
             }
             cursor.progress.add_answer(part.cell, &covered, Vec::new())?;
@@ -148,7 +148,7 @@ impl<C: Caller> Router<C> {
             }
             let mut counts: FuturesOrdered<_> = spans.into_iter().map(count).collect();
             while let Some(counted) = counts.next().await {
-                let (span, Counted { total, parts, .. }) = match counted {
+                let (span, Counted { total, parts }) = match counted {
                     // The forgotten changes may lie behind the page.
                     Err(error) if error.kind() == ErrorKind::HistoryCompacted => return Ok(()),
                     counted => counted?,

@@ -18,7 +18,6 @@ pub use totals::Steps;
 use super::{
     KeyspaceInfo, Router,
     caller::Caller,
-    dispatcher::REFRESH_MAX,
     mismatched,
     moment::{PartKeys, PartRead, Parts, Promise},
     partition_request::PartitionReply,
@@ -275,9 +274,6 @@ impl Cursor {
             page_rows: rows.clamp(1, query::PAGE_ROWS_MAX as usize) as u32,
             page_bytes: bytes as u32,
             limit: None,
-            // Nodes before release 0.5 refuse it for the past. `range_check` needs only the time then.
-            with_checks: self.request.with_checks
-                && self.request.options.as_ref().is_none_or(|options| options.at == 0),
             ..self.request.clone()
         };
         if self.past.is_some() {
@@ -437,12 +433,6 @@ impl<C: Caller> Router<C> {
             scan.offset = 0;
         }
         query::check_scan_in(keyspace.kind, keyspace.layout, &scan)?;
-        if self.check_level(&scan).is_err() {
-            // The map may be older than an upgrade.
-            let version = self.routing().look().version();
-            Box::pin(self.partitions().refresh_map(version, deadline.min(Instant::now() + REFRESH_MAX))).await;
-            self.check_level(&scan)?;
-        }
         if scan.page_rows == 0 {
             scan.page_rows = query::PAGE_ROWS_DEFAULT;
         }
@@ -493,10 +483,6 @@ impl<C: Caller> Router<C> {
         Box::pin(self.partitions().dispatcher.wait_for_needed_map(options, deadline)).await
     }
 
-    fn check_level(&self, scan: &v1::ScanRequest) -> Result<(), Error> {
-        query::check_scan_level(scan, self.routing().look().feature_level())
-    }
-
     /// Puts a page together from the answers of partitions. `first` has arrived already.
     async fn next_page(
         &self,
@@ -536,7 +522,7 @@ impl<C: Caller> Router<C> {
                     cursor.note_part(&covered, &answer, is_alone);
                     cursor.learn_sizes(&map, &part, &covered, &answer);
                     if cursor.request.with_checks {
-                        cursor.checks.add(&cursor.request.keyspace, &covered.span, &answer)?;
+                        cursor.checks.add(&covered.span, &answer)?;
                     }
                     details_bytes += answer.reads.iter().map(Message::encoded_len).sum::<usize>();
                     if cursor.request.packed {
@@ -561,9 +547,8 @@ impl<C: Caller> Router<C> {
         cursor.end_page(left, &mut page, &mut reply)?;
         if cursor.request.packed {
             reply.packed_rows = match answers.as_slice() {
-                // The page is exactly the rows of one answer, so their bytes need not be made again. (Older nodes send
-                // rows as messages, without packed bytes.)
-                [(rows, packed)] if may_pass_on && !packed.is_empty() && *rows == page.rows.len() => packed.clone(),
+                // The page is exactly the rows of one answer, so their bytes need not be made again.
+                [(rows, packed)] if may_pass_on && *rows == page.rows.len() => packed.clone(),
                 _ => self.caller().hold(rows::pack(&page.rows)),
             };
         } else {
@@ -612,11 +597,9 @@ impl<C: Caller> Router<C> {
     }
 }
 
-/// Reads the packed rows of an answer into its `rows`. Older nodes send those instead.
+/// Reads the packed rows of an answer into its `rows`.
 fn unpack_rows(answer: &mut v1::ScanReply) -> Result<(), Error> {
-    if !answer.packed_rows.is_empty() {
-        answer.rows = rows::unpack(&answer.packed_rows).map_err(|error| damaged(&error))?;
-    }
+    answer.rows = rows::unpack(&answer.packed_rows).map_err(|error| damaged(&error))?;
     Ok(())
 }
 

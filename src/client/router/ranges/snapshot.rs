@@ -19,7 +19,6 @@ use meridian_base::{
 };
 use meridian_placement::limits::{self, KEYSPACES_MAX};
 use meridian_proto::v1;
-use tokio::time::Instant;
 
 impl<C: Caller> Router<C> {
     pub(in crate::router) async fn snapshot(
@@ -33,34 +32,20 @@ impl<C: Caller> Router<C> {
         query::check_count("keyspaces", request.keyspaces.len(), limits::at_level(KEYSPACES_MAX, Level::LATEST))?;
         let (mut at, mut earliest) = (0, Vec::new());
         for name in &request.keyspaces {
-            let times = self.times_of(name, &Span::all(), 0, steps).await?;
+            let times = self.times_of(name, 0, steps).await?;
             let mut counted = times.iter().filter(|time| **time > 0);
             let latest = if planted(Bug::SnapshotOpenedEarly) { counted.next() } else { counted.max() };
             at = at.max(latest.copied().unwrap_or(0));
             earliest.push(times.into_iter().min().unwrap_or(0));
         }
-        if self.routing().map().feature_level() >= Level::THIRD {
-            for (name, _) in request.keyspaces.iter().zip(earliest).filter(|(_, earliest)| *earliest < at) {
-                self.times_of(name, &Span::all(), at, steps).await?;
-            }
+        for (name, _) in request.keyspaces.iter().zip(earliest).filter(|(_, earliest)| *earliest < at) {
+            self.times_of(name, at, steps).await?;
         }
         Ok(v1::SnapshotReply { at })
     }
 
-    /// The time of a snapshot of one range. Its partitions reach that time when they are read.
-    pub(in crate::router) async fn latest_time_of(
-        &self,
-        name: &str,
-        keys: &Span,
-        deadline: Instant,
-    ) -> Result<Version, Error> {
-        let steps = Steps::each_within(deadline.saturating_duration_since(Instant::now()));
-        let times = self.times_of(name, keys, 0, &steps).await?;
-        Ok(times.into_iter().fold(1, Version::max))
-    }
-
-    /// The time of each partition of a range, once it has reached `until`.
-    async fn times_of(&self, name: &str, keys: &Span, until: Version, steps: &Steps) -> Result<Vec<Version>, Error> {
+    /// The time of each partition of a keyspace, once it has reached `until`.
+    async fn times_of(&self, name: &str, until: Version, steps: &Steps) -> Result<Vec<Version>, Error> {
         let (keyspace, mut times) = (self.keyspace(name, steps.deadline()).await?, Vec::new());
         let ask = |part: Part| async move {
             let query = v1::ChangesQuery { until, ..Default::default() };
@@ -68,7 +53,7 @@ impl<C: Caller> Router<C> {
             (part, position)
         };
         let add = |changes: v1::Changes| times.push(changes.resolved);
-        self.ask_all(keyspace, keys.clone(), (steps, false), ask, add).await.map_err(|(error, _)| error)?;
+        self.ask_all(keyspace, Span::all(), (steps, false), ask, add).await.map_err(|(error, _)| error)?;
         Ok(times)
     }
 }

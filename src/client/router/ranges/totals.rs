@@ -17,8 +17,7 @@ use bytes::Bytes;
 use futures_util::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use meridian_base::{
     error::{Error, ErrorKind, Outcome},
-    feature::Level,
-    key::{Layout, Span, Tokens},
+    key::{Layout, Span},
 };
 use meridian_placement::Map;
 use meridian_proto::{
@@ -27,7 +26,7 @@ use meridian_proto::{
 };
 use std::{
     hash::{DefaultHasher, Hash as _, Hasher as _},
-    sync::atomic::{AtomicBool, AtomicU64, Ordering},
+    sync::atomic::{AtomicU64, Ordering},
     time::Duration,
 };
 use tokio::time::Instant;
@@ -75,8 +74,6 @@ impl Steps {
 pub(super) struct Counted {
     pub(super) total: v1::CountReply,
     pub(super) parts: Vec<PartRead>,
-    /// Whether one question was for the whole range.
-    was_asked_whole: bool,
 }
 
 /// A count that can be repeated.
@@ -154,7 +151,7 @@ impl<C: Caller> Router<C> {
         let is_at_a_time = count.options.as_ref().is_some_and(|options| options.at != 0);
         for _ in 0..COUNT_ATTEMPTS_MAX {
             let counted = self.count_parts(keyspace, whole, count, steps).await?;
-            if is_at_a_time || !is_torn_by_merge(&counted.total.reads, counted.was_asked_whole) {
+            if is_at_a_time || !is_torn_by_merge(&counted.total.reads) {
                 return Ok(counted);
             }
         }
@@ -171,9 +168,7 @@ impl<C: Caller> Router<C> {
     ) -> Result<Counted, Error> {
         let mut total = v1::CountReply::default();
         let mut parts = Vec::new();
-        let was_asked_whole = &AtomicBool::new(false);
         let ask = |part: Part| async move {
-            was_asked_whole.fetch_or(part.span == *whole && part.tokens == Tokens::ALL, Ordering::Relaxed);
             let range = Some(query::range_of_span(&part.span));
             let op = Op::Count(v1::CountRequest { range, ..count.clone() });
             let result =
@@ -193,7 +188,7 @@ impl<C: Caller> Router<C> {
         })
         .await
         .map_err(|(error, _)| error)?;
-        Ok(Counted { total, parts, was_asked_whole: was_asked_whole.load(Ordering::Relaxed) })
+        Ok(Counted { total, parts })
     }
 
     /// Deletes the rows of a range, in each partition separately.
@@ -222,8 +217,6 @@ impl<C: Caller> Router<C> {
             let tokens = match keyspace.layout {
                 Layout::Ordered => None,
                 Layout::Hashed if !is_in_session_of_caller => query::tokens_to_pb(&part.tokens),
-                // Older releases send such a request without tokens, and the partition must recognize the repetition.
-                Layout::Hashed if self.routing().map().feature_level() < Level::THIRD => None,
                 Layout::Hashed => Some(v1::Tokens { first: part.tokens.first, last: u64::MAX }),
             };
             let served = self.partitions().write(&locate, &mut op, tokens, steps.deadline()).await;
@@ -294,16 +287,14 @@ impl<C: Caller> Router<C> {
 }
 
 /// Whether one partition gave all answers to a count, and gave several because the range was divided at the bounds before a
-/// merge. A node before release 0.6 also divides a large count by itself, and would do so again.
-fn is_torn_by_merge(reads: &[v1::ReadInfo], was_asked_whole: bool) -> bool {
+/// merge.
+fn is_torn_by_merge(reads: &[v1::ReadInfo]) -> bool {
     let [first, _, ..] = reads else { return false };
-    let bounds = |read: &v1::ReadInfo| read.epoch.map(|epoch| epoch.bounds);
     let is_one_partition = reads.iter().all(|read| read.partition == first.partition);
-    let has_new_bounds = reads.iter().any(|read| bounds(read) != bounds(first));
 
     // The last replica answers for both halves if it has missed their split. Its state does not change.
     let is_unchanged = |read: &v1::ReadInfo| {
         read.consistency() == v1::Consistency::Eventual && read.applied_index == first.applied_index
     };
-    is_one_partition && !reads.iter().all(is_unchanged) && (has_new_bounds || !was_asked_whole)
+    is_one_partition && !reads.iter().all(is_unchanged)
 }

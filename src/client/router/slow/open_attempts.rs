@@ -25,7 +25,6 @@ use crate::{
 };
 use meridian_base::{
     error::{Error, ErrorKind},
-    feature::Level,
     key::{NodeId, PartitionId},
 };
 use meridian_placement::{Map, Partition};
@@ -114,7 +113,7 @@ impl<'a> OpenAttempts<'a> {
         let now = Instant::now();
         let distance = replicas.distance();
         let silent_end = until + distance;
-        let live_end = end_of_live_turn(request, to, replicas.routing().look().feature_level(), now).max(silent_end);
+        let live_end = end_of_live_turn(request, to, now).max(silent_end);
         let needs_leader = request.serve != Serve::NearestFirst;
         let quiet_max = if waits_on_purpose(request.op) { Duration::MAX } else { PINGS_AFTER };
         let mut look_at =
@@ -154,10 +153,10 @@ fn waits_on_purpose(op: &Op) -> bool {
     matches!(op, Op::Watch(_)) || op.options().is_some_and(|options| options.waits_since != 0)
 }
 
-fn end_of_live_turn(request: &PartitionRequest<'_>, to: Destination, level: Level, now: Instant) -> Instant {
+fn end_of_live_turn(request: &PartitionRequest<'_>, to: Destination, now: Instant) -> Instant {
     let is_write = request.effect != Effect::Read;
-    // A live node may be cut off from the others. Only from level 5 on do the pings tell of its successor.
-    if is_write && !to.is_forwarded && level >= Level::FIFTH {
+    // A live node may be cut off from the others. The pings then tell of its successor, so a write can wait.
+    if is_write && !to.is_forwarded {
         request.deadline
     } else if is_write || matches!(request.op, Op::Scan(_) | Op::BatchGet(_)) {
         now + request.deadline.saturating_duration_since(now) / 2

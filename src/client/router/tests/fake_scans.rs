@@ -2,7 +2,7 @@
 
 use crate::router::fake_cluster::{ClusterState, FakePartition};
 use bytes::Bytes;
-use meridian_base::{error::Error, feature::Level, key::Tokens};
+use meridian_base::{error::Error, key::Tokens};
 use meridian_proto::{rows, v1};
 
 /// A key up to and with its first delimiter after the prefix, or all of it.
@@ -13,7 +13,7 @@ pub(super) fn name_of(key: &Bytes, scan: &v1::ScanRequest) -> Bytes {
 }
 
 impl ClusterState {
-    /// An answer may end inside of a group or an offset. At the first level its rows are not packed.
+    /// An answer may end inside of a group or an offset.
     pub(in crate::router) fn scan(
         &self,
         part: &FakePartition,
@@ -29,10 +29,11 @@ impl ClusterState {
         let skipped = rows.drain(..rows.len().min(scan.offset as usize)).count() as u64;
         rows.dedup_by_key(|row| name_of(&row.key, scan));
         read.scan = Some(v1::ScanCost { rows: rows.len() as u64, ..Default::default() });
-        let reply = v1::ScanReply { reads: vec![read], covered: Some(covered), skipped, ..Default::default() };
-        Ok(match self.level {
-            Level::FIRST => v1::ScanReply { rows, ..reply },
-            _ => v1::ScanReply { packed_rows: rows::pack(&rows), ..reply },
-        })
+
+        let covered = Some(covered);
+        let check = v1::RangeCheck { part: covered.clone(), rows: rows.len() as u64, ..Default::default() };
+        let checks = Vec::from_iter(scan.with_checks.then_some(check));
+        let packed_rows = rows::pack(&rows);
+        Ok(v1::ScanReply { reads: vec![read], covered, skipped, packed_rows, checks, ..Default::default() })
     }
 }

@@ -482,7 +482,7 @@ fn item(key: &'static str) -> v1::BatchItem {
 }
 
 #[tokio::test(start_paused = true)]
-async fn below_feature_level_3_an_atomic_batch_must_lie_in_one_partition() {
+async fn an_atomic_batch_is_one_request_and_the_items_of_another_are_applied_once() {
     let (router, fake) = ordered(&["m"]);
     let batch = |keys: &[&'static str], atomic| {
         request::Op::Write(v1::BatchRequest {
@@ -491,10 +491,8 @@ async fn below_feature_level_3_an_atomic_batch_must_lie_in_one_partition() {
             ..Default::default()
         })
     };
-    assert!(run(&router, batch(&["a", "b"], true)).await.is_ok());
-    let error = run(&router, batch(&["a", "z"], true)).await.unwrap_err();
-    assert_eq!((error.kind(), error.outcome), (ErrorKind::CrossPartition, Some(Outcome::NotApplied)));
-    assert!(error.message.contains("p1: 1, p2: 1"), "{error}");
+    assert!(run(&router, batch(&["a", "z"], true)).await.is_ok());
+    assert_eq!(fake.state.lock().calls.len(), 1, "the partition of the first key coordinates it");
     assert_eq!(run(&router, batch(&["a", "a"], false)).await.unwrap_err().kind(), ErrorKind::InvalidField);
 
     fake.state.lock().faults = vec![Fault::AnswerLost];

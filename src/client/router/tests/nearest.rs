@@ -2,7 +2,6 @@
 
 use super::{in_5_s, sites::Sites};
 use crate::router::Router;
-use meridian_base::feature::Level;
 use meridian_proto::{
     op::{Answer, Op},
     v1::{self, Consistency},
@@ -91,14 +90,6 @@ async fn linearizable_reads_stay_with_the_leader_while_transactions_reserve_rows
     assert_eq!(served(&router, Consistency::Linearizable, 9).await, [9, 0, 0]);
     sleep(Duration::from_secs(10)).await;
     assert_eq!(served(&router, Consistency::Linearizable, 9).await, [0, 0, 9]);
-}
-
-#[tokio::test(start_paused = true)]
-async fn below_feature_level_5_linearizable_reads_stay_with_the_leader() {
-    let router = Sites::router([70, 90, 0]);
-    router.caller().fake.set_level(Level::FOURTH);
-    served(&router, Consistency::Eventual, 5).await;
-    assert_eq!(served(&router, Consistency::Linearizable, 9).await, [9, 0, 0]);
 }
 
 #[tokio::test(start_paused = true)]

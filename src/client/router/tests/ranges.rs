@@ -12,7 +12,6 @@ use bytes::Bytes;
 use futures_util::StreamExt as _;
 use meridian_base::{
     error::{Error, ErrorKind},
-    feature::Level,
     key::{Layout, Span, position, position_of_token, token},
 };
 use meridian_proto::{
@@ -170,9 +169,6 @@ impl Case {
 
     fn fake(&self) -> (TestRouter, Arc<FakeCluster>) {
         let fake = FakeCluster::new(if self.hashed { Layout::Hashed } else { Layout::Ordered }, &self.split_at);
-        if self.more != v1::ScanRequest::default() {
-            fake.set_level(Level::LATEST);
-        }
         for key in &self.rows {
             fake.state.lock().put(key.clone(), key.clone());
         }
@@ -323,15 +319,6 @@ async fn a_count_is_one_answer_after_a_merge_that_the_router_did_not_know() {
         fake.state.lock().merge(0);
         assert_eq!(count_all(&router).await, (3, 1), "{layout:?}");
     }
-}
-
-#[tokio::test(start_paused = true)]
-async fn the_pieces_of_an_older_node_are_added_up_once() {
-    let (router, fake) = ordered(&[]);
-    rows(&fake, &["a", "b", "c"]);
-    fake.state.lock().rows_max = 2;
-    assert_eq!(count_all(&router).await, (3, 2));
-    assert_eq!(fake.state.lock().calls.len(), 2);
 }
 
 #[tokio::test(start_paused = true)]
@@ -546,9 +533,6 @@ async fn the_parts_of_a_scan_have_each_row_once() {
 async fn an_offset_counts_the_partitions_before_its_page_and_needs_none_behind_it() {
     let (router, fake, keys) = large_partitions();
     let scan = v1::ScanRequest { offset: 1_050, limit: Some(3), ..Default::default() };
-    assert_eq!(page(&router, scan.clone()).await.unwrap_err().kind(), ErrorKind::VersionMismatch);
-    assert!(fake.state.lock().calls.is_empty(), "an older node would ignore the offset");
-    fake.set_level(Level::SIXTH);
     fake.state.lock().no_quorum.insert(7);
     assert_eq!(keys_of(&router, scan.clone()).await, keys[1_050..1_053]);
     assert_eq!(fake.state.lock().calls.iter().filter(|(_, name)| *name == "scan").count(), 2);

@@ -8,7 +8,6 @@ use crate::{
 use bytes::Bytes;
 use meridian_base::{
     error::{Error, ErrorKind, Hint},
-    feature::Level,
     key::{Layout, NodeId, PartitionId},
 };
 use meridian_proto::{
@@ -38,7 +37,6 @@ impl Sites {
     /// Node 1 leads, and the router knows that of the first partition.
     pub(super) fn new(delays_ms: [u64; 3], split_at: &[Bytes]) -> Self {
         let fake = FakeCluster::new(Layout::Ordered, split_at);
-        fake.set_level(Level::FIFTH);
         fake.routing.learn(&Hint { partition: PartitionId(1), leader: Some(NodeId(1)), term: 1, map_version: 0 });
         Self {
             fake,
@@ -57,14 +55,6 @@ impl Sites {
 
     fn delay(&self, node: NodeId) -> Duration {
         Duration::from_millis(self.delays_ms[node.0 as usize - 1])
-    }
-}
-
-impl FakeCluster {
-    pub(super) fn set_level(&self, level: Level) {
-        self.state.lock().level = level;
-        self.state.lock().version += 1;
-        self.publish();
     }
 }
 

@@ -36,9 +36,6 @@ struct Way {
 impl Way {
     fn new() -> Self {
         let fake = FakeCluster::new(Layout::Ordered, &[]);
-        fake.state.lock().level = meridian_base::feature::Level::FIFTH;
-        fake.state.lock().version += 1;
-        fake.publish();
         let zero = Duration::ZERO;
         Self { fake, delay: zero, commit_time: zero, round_trip: zero, is_leader_hidden: false }
     }

@@ -1,8 +1,8 @@
 //! Which partitions remember answers of a session, and the writes that let them forget these.
 //!
 //! Only a write carries `acknowledged_below`, and only its own partition learns of it. So the acknowledgement is a write that
-//! changes nothing: it deletes a row that the session has written, if the row has a version that no row can have. Nodes of all
-//! releases accept that, also when they are full, and the user needs no further permission.
+//! changes nothing: it deletes a row that the session has written, if the row has a version that no row can have. Nodes accept
+//! that even when they are full, and the user needs no further permission.
 
 use bytes::Bytes;
 use meridian_base::key::PartitionId;
