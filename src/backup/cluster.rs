@@ -142,7 +142,7 @@ impl Cluster for Connected {
 
     fn etcd_revisions(&self) -> BoxFuture<'_, BTreeMap<String, u64>> {
         Box::pin(async move {
-            // Nodes before 0.4 do not have this call, and their rows are saved anyway.
+            // The rows are saved even if this call fails.
             let admin = self.client.admin().sharing_connection();
             let stores = self.insist(|| admin.etcd_stores()).await.unwrap_or_default();
             let revision_of = |store: v1::EtcdStore| {
@@ -205,7 +205,7 @@ impl Cluster for Connected {
                 Ok((keyspaces, answering))
             });
             let ((keyspaces, answering), map) = (listed.await?, self.client.router().routing().map());
-            // Nodes of 0.4 behind a load balancer answer for any cluster. Their rows must not go into this target.
+            // A proxy may drop the header that names the cluster. The rows of another one must not go into this target.
             if !answering.is_empty() && answering != map.cluster_id() {
                 let message = format!("another cluster answers at these addresses now: {answering}");
                 return Err(Error::new(ErrorKind::ClusterMismatch, message));

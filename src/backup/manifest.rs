@@ -19,7 +19,7 @@ use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
 const FORMAT: u64 = 1;
-/// The format of a partial backup. Release 0.3 refuses it, and would otherwise take it for a whole one.
+/// The format of a partial backup. It has its own number, so that no reader takes it for a whole one.
 const FORMAT_PARTIAL: u64 = 2;
 
 /// A backup.

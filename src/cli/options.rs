@@ -55,7 +55,7 @@ pub struct Options {
     #[arg(help_heading = "Options of every command")]
     pub tls_dir: Option<String>,
     /// Name in the certificates of the nodes
-    #[arg(id = "tls.name", long = "tls-name", alias = "tls.name", global = true, env = "MERIDIAN_TLS_NAME")]
+    #[arg(id = "tls.name", long = "tls-name", global = true, env = "MERIDIAN_TLS_NAME")]
     #[arg(default_value = tls::NODE_NAME, value_name = "NAME", help_heading = "Options of every command")]
     pub tls_name: String,
     /// File with the CA certificate of the nodes: encrypts connections; not needed if the token names the CA

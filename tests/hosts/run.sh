@@ -86,7 +86,7 @@ an_older_folder_changes_nothing_until_it_fetches() {
   gives 1 'another copy of this folder' deploy up --dir copy
   gives 1 'another copy of this folder' deploy wipe --delete-data --dir copy
   gives 0 'older than the hosts' deploy status --dir copy
-  # Release 0.4 writes no generation.
+  # A folder of release 0.4 has no generation.
   sed -i '/"generation"/d' copy/hosts.json
   gives 1 'h1: it has other backups' deploy up --dir copy
   gives 0 'up to date' deploy fetch --dir copy

@@ -376,7 +376,7 @@ impl Backup<'_> {
         // The note grows with the backup. So a large one writes it only after each hundredth of its files.
         let files = self.manifest.files().count();
         if files.is_multiple_of(1 + files / 100) {
-            // Release 0.3 knows no stale positions, and must not continue with any.
+            // Only the format of a partial backup can have stale positions.
             self.manifest.summary.is_partial = self.manifest.content.lineages.iter().any(|one| !one.stale.is_empty());
             self.target.put(&progress_path(&self.manifest.summary.id), self.manifest.encode(key)).await?;
         }

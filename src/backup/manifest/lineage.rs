@@ -5,12 +5,11 @@
 //!
 //! A recovery raises the *generation* of a partition: the upper half of the epoch of its members. A split leaves it with the
 //! left part, and the right part begins with generation 0. A merge loses the generation of the right partition. So the rows
-//! of a merge are in doubt, too, unless the map says that nothing was recovered in between. Below feature level 5 it does not
-//! say so. There a merge is trusted only if the map has changed too few times for a recovery and a merge.
+//! of a merge are in doubt, too, unless the map says that nothing was recovered in between. Otherwise a
+//! merge is trusted only if the map has changed too few times for a recovery and a merge.
 
 use super::Binary;
 use meridian_base::{
-    feature::Level,
     key::{KeyspaceId, Span},
     plant::{Bug, planted},
 };
@@ -94,7 +93,7 @@ impl Lineage {
 
     fn has_seen_all_recoveries(&self, map: &Map) -> bool {
         let since_last = map.policies().last_recovery_version..=map.version();
-        map.feature_level() >= Level::FIFTH && !self.partitions.is_empty() && since_last.contains(&self.map_version)
+        !self.partitions.is_empty() && since_last.contains(&self.map_version)
     }
 
     /// Whether it shows that a partition was ever recovered.

@@ -127,7 +127,7 @@ impl Missing {
 /// The id of the frames of changes of a keyspace, if they lack these partitions. So they are never applied to a backup
 /// that has rows there. `None`: all partitions of this keyspace were followed.
 pub(crate) fn partial_id(keyspace: u64, name: &str, missing: &[Missing]) -> Option<u64> {
-    // Release 0.4 does not know `is_absent`, and must find the same id.
+    // Stored files of changes have ids that do not depend on `is_absent`.
     let own = missing.iter().filter(|missing| missing.keyspace == name);
     let own: Vec<Missing> = own.map(|missing| Missing { is_absent: false, ..missing.clone() }).collect();
     let checksum = digest(&SHA256, json!([keyspace, own]).to_string().as_bytes());

@@ -57,18 +57,14 @@ impl Marks<'_> {
         v1::ReportRestoreRequest { keyspace: self.options.name_of(saved), part, ..Default::default() }
     }
 
-    /// A restore also works below feature level 5, and for a user who may only write.
+    /// A restore also works for a user who may only write.
     async fn send(&self, request: v1::ReportRestoreRequest) -> Result<(), Error> {
         if self.is_driver_away.get() {
             return Ok(());
         }
         let admin = self.cluster.client.admin();
-        let is_refusal = |error: &Error| {
-            matches!(
-                error.kind(),
-                ErrorKind::VersionMismatch | ErrorKind::PermissionDenied | ErrorKind::Unauthenticated
-            )
-        };
+        let is_refusal =
+            |error: &Error| matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::Unauthenticated);
         match self.cluster.insist(|| admin.report_restore(request.clone())).await {
             Err(error) if is_refusal(&error) => Ok(()),
             result => result.map(drop),

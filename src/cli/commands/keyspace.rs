@@ -254,12 +254,10 @@ async fn drop(
         Format::Table if dropped => {
             output.line(&format!("dropped {name}"))?;
             output.flush()?;
-            match kept_until {
-                Some(time) => print_message(&format!(
+            if let Some(time) = kept_until {
+                print_message(&format!(
                     "`meridian keyspace restore {name}` undoes this until {time}, or until a node needs the room"
-                )),
-                None if now => {}
-                None => print_message("this cannot be undone, because the upgrade of the cluster is not finished"),
+                ));
             }
         }
         Format::Table | Format::Plain => {}
@@ -385,7 +383,7 @@ async fn alter(args: Alter, options: &Options, output: &mut Output) -> Result<()
         return Err(usage("the longest history is one day; nothing was changed"));
     }
     let admin = Remote::connect(options).await?.client().admin();
-    // Zones come first, then replicas: they need a higher feature level and more rights, so that refusal changes nothing.
+    // Zones come first, then replicas: they need more rights, so that refusal changes nothing.
     let v1::SetLeaderZonesReply { mut keyspace, mut warnings } = match &zones {
         Some(zones) => admin.set_leader_zones(&name, zones).await?,
         None => v1::SetLeaderZonesReply::default(),

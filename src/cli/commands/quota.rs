@@ -3,7 +3,6 @@
 use crate::{failure::Failure, options::Format, output::Output, remote::Remote};
 use clap::Args;
 use indicatif::{HumanBytes, HumanCount};
-use meridian_base::feature::Level;
 use meridian_node::config::units;
 use meridian_proto::v1;
 use serde_json::{Value, json};
@@ -66,9 +65,7 @@ pub async fn run(args: &Quota, is_user: bool, remote: &Remote, output: &mut Outp
 
 /// The quota of a keyspace with its use. Without a quota, the use comes from the loads of its partitions, if all are known.
 pub(crate) async fn of_keyspace(remote: &Remote, shown: &v1::GetKeyspaceReply) -> Result<Option<v1::Quota>, Failure> {
-    // Below this level, the node may run a release that does not know the request.
-    let has_quotas = remote.client().router().routing().map().feature_level() >= Level::THIRD;
-    let quotas = if has_quotas { remote.client().admin().quotas().await? } else { Vec::new() };
+    let quotas = remote.client().admin().quotas().await?;
     let is_own = |quota: &v1::Quota| shown.keyspace.as_ref().is_some_and(|keyspace| keyspace.name == quota.keyspace);
     let add = |sum: v1::Quota, status: &v1::PartitionStatus| {
         let load = status.load?;

@@ -28,8 +28,6 @@ use serde_json::{Value, json};
 use std::{fs, path::PathBuf};
 
 const DAY_MS: u64 = 24 * 3_600_000;
-/// The feature level from which users have common names.
-const COMMON_NAMES_LEVEL: u32 = 5;
 
 /// The stores and roles of users, by their names.
 type EtcdUsers = std::collections::BTreeMap<String, v1::EtcdUser>;
@@ -179,11 +177,6 @@ impl Grants {
         let mut etcd = copied.or(own).cloned().unwrap_or_default();
         etcd.common_names = own.and_then(|own| own.common_names.clone());
         if sets_names {
-            // An older node would ignore the names.
-            if remote.cluster_status().await?.feature_level < COMMON_NAMES_LEVEL {
-                let next = "when all nodes run the new release, run `meridian cluster upgrade`";
-                return Err(anyhow::anyhow!("a common name needs feature level {COMMON_NAMES_LEVEL}; {next}").into());
-            }
             etcd.common_names = Some(v1::CommonNames { names: self.common_name.clone() });
         }
         let source = store_of(&etcd).to_owned();

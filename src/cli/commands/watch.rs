@@ -54,7 +54,7 @@ pub struct Watch {
     #[arg(long, visible_alias = "from-key", value_name = "KEY", allow_negative_numbers = true)]
     start: Option<OsString>,
     /// End of the range, which does not belong to it
-    #[arg(long, visible_alias = "to-key", alias = "to", value_name = "KEY", allow_negative_numbers = true)]
+    #[arg(long, visible_alias = "to-key", value_name = "KEY", allow_negative_numbers = true)]
     end: Option<OsString>,
     /// Continue after the event that had this token; without it, the watch begins now
     #[arg(long, visible_alias = "from-token", value_name = "TOKEN")]

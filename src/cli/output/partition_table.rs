@@ -86,8 +86,7 @@ fn row(keyspace: &v1::Keyspace, partition: &v1::Partition, status: v1::Partition
     let epoch = partition.epoch.unwrap_or_default();
     let nodes: Vec<String> = partition.replicas.iter().map(|replica| names.label(replica.node)).collect();
     let [bytes, rows, reads, writes] = load_columns(status.load);
-    // Older releases do not tell it.
-    let memory = status.load.filter(|load| load.memory_bytes >= load.bytes).map(|load| load.memory_bytes);
+    let memory = status.load.map(|load| load.memory_bytes);
     vec![
         keyspace.name.clone(),
         format!("p{}", partition.id),

@@ -19,10 +19,7 @@ use meridian_backup::{
     Connected, Manifest, Part, Progress, RestoreOptions, Restored, moment_options, range_options, restore_users,
     shell_word,
 };
-use meridian_base::{
-    feature::Level,
-    key::{KeyKind, Layout, Span, position_of_token},
-};
+use meridian_base::key::{KeyKind, Layout, Span, position_of_token};
 use meridian_client::query::span_of_range;
 use meridian_server::is_etcd_store;
 use serde_json::json;
@@ -89,17 +86,6 @@ impl Restore {
     }
 }
 
-/// Warns if a store of etcd's API is going to answer while it is filled.
-async fn warn_of_open_stores(cluster: &Connected, manifest: &Manifest, asked: &RestoreOptions) {
-    if manifest.keyspaces().iter().any(|saved| is_etcd_store(&asked.name_of(&saved.shape.name)))
-        && cluster.client.admin().status().await.is_ok_and(|status| status.feature_level < Level::FIFTH.number())
-    {
-        print_message(
-            "warning: below feature level 5, a store of etcd's API answers while it lacks keys; keep its clients away",
-        );
-    }
-}
-
 /// Says which of the restored keyspaces the cluster still takes for incomplete.
 async fn note_incomplete(cluster: &Connected, restored: &[Restored], has_losses: bool) {
     let incomplete = cluster.client.admin().incomplete_keyspaces().await.unwrap_or_default();
@@ -160,7 +146,6 @@ pub(super) async fn restore(args: &Restore, options: &Options, output: &mut Outp
     };
     let (cluster, progress) = (args.effort.connect(options).await?, Progress::default());
     let (id, time) = (&manifest.summary.id, utc_text(manifest.moment().time_ms));
-    warn_of_open_stores(&cluster, manifest, &asked).await;
     let work = async {
         let restored = meridian_backup::restore(&cluster, target, manifest, &asked, &progress).await?;
         Ok((restored, if args.users { restore_users(&cluster, manifest).await? } else { Vec::new() }))

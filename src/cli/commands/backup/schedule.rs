@@ -1,6 +1,6 @@
 //! `meridian backup schedule`, and the reports with which `create` and `follow` tell the cluster of their backups.
 //!
-//! Invariant: a report never fails a backup. A backup must also work without a placement driver, and with older nodes.
+//! Invariant: a report never fails a backup. A backup must also work without a placement driver.
 
 use super::common::{keyspaces, period, target_name};
 use crate::{
@@ -11,7 +11,7 @@ use crate::{
 };
 use clap::{ArgGroup, Args};
 use indicatif::HumanDuration;
-use meridian_base::error::{Error, ErrorKind};
+use meridian_base::error::Error;
 use meridian_client::{Admin, Client};
 use meridian_proto::v1;
 use serde_json::json;
@@ -111,7 +111,7 @@ impl Reporter {
         }
         let request = v1::ReportBackupRequest { newest_whole_unix_ms: whole_ms, failure, ..self.request.clone() };
         let Err(error) = self.admin.report_backup(request).await.map_err(Error::from) else { return };
-        if is_scheduled && error.kind() != ErrorKind::VersionMismatch && !self.has_warned.replace(true) {
+        if is_scheduled && !self.has_warned.replace(true) {
             print_message(&format!("note: the cluster was not told of this backup: {}", error.message));
         }
     }

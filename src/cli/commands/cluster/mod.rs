@@ -209,7 +209,7 @@ fn status_json(status: &v1::ClusterStatusReply) -> Value {
         "partitions_without_quorum": status.partitions_without_quorum,
         "problems": status.problems,
         "warnings": status.warnings,
-        "findings": findings_json(&status.findings, &status.problems, &status.warnings),
+        "findings": status.findings.iter().map(finding_json).collect::<Vec<_>>(),
         "feature_level": status.feature_level,
         "feature_level_possible": status.feature_level_possible,
         "requires_tls": status.requires_tls,
@@ -223,15 +223,9 @@ fn status_json(status: &v1::ClusterStatusReply) -> Value {
     })
 }
 
-/// Nodes before release 0.6 send only sentences. These get the kind `unknown`, because an empty list would mean that all is well.
-fn findings_json(findings: &[v1::Finding], problems: &[String], warnings: &[String]) -> Vec<Value> {
-    let object = |kind: &str, level: &str, text: &str, nodes: &[u64], partitions: &[u64]| json!({ "kind": kind, "level": level, "text": text, "nodes": nodes, "partitions": partitions });
-    if findings.is_empty() {
-        let sentences =
-            problems.iter().map(|text| ("problem", text)).chain(warnings.iter().map(|text| ("warning", text)));
-        return sentences.map(|(level, text)| object("unknown", level, text, &[], &[])).collect();
-    }
-    findings.iter().map(|one| object(&one.kind, &one.level, &one.text, &one.nodes, &one.partitions)).collect()
+fn finding_json(finding: &v1::Finding) -> Value {
+    let v1::Finding { kind, level, text, nodes, partitions } = finding;
+    json!({ "kind": kind, "level": level, "text": text, "nodes": nodes, "partitions": partitions })
 }
 
 fn rebalancing_json(progress: &v1::Rebalancing) -> Value {
@@ -286,7 +280,7 @@ async fn doctor(args: &Doctor, remote: &Remote, output: &mut Output) -> Result<(
             "driver_live": found.driver_live,
             "driver_members": found.driver_members,
             "warnings": found.warnings,
-            "findings": findings_json(&found.findings, &found.problems, &found.warnings),
+            "findings": found.findings.iter().map(finding_json).collect::<Vec<_>>(),
             "newest_backup": time_json(status.backup_unix_ms),
             "check_age_ms": status.check_age_ms,
             "repairs": status.repairs,
@@ -317,14 +311,6 @@ async fn doctor(args: &Doctor, remote: &Remote, output: &mut Output) -> Result<(
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn the_sentences_of_an_older_node_become_findings() {
-        let found = findings_json(&[], &["n2 is out of contact".to_owned()], &["n3 is drained".to_owned()]);
-        let unknown =
-            |level, text| json!({ "kind": "unknown", "level": level, "text": text, "nodes": [], "partitions": [] });
-        assert_eq!(found, [unknown("problem", "n2 is out of contact"), unknown("warning", "n3 is drained")]);
-    }
 
     #[test]
     fn long_lists_of_ids_are_shortened() {

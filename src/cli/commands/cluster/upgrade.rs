@@ -2,7 +2,6 @@
 
 use crate::{failure::Failure, names::Names, options::Format, output::Output, remote::Remote};
 use clap::Args;
-use meridian_base::error::{Error, ErrorKind, Outcome};
 use meridian_proto::v1;
 use serde_json::json;
 
@@ -22,13 +21,7 @@ pub struct Upgrade {
 /// # Errors
 /// When nodes run an older release or are out of contact, or the cluster gives no answer.
 pub(crate) async fn run(args: &Upgrade, remote: &Remote, output: &mut Output) -> Result<(), Failure> {
-    let reply = match remote.admin().raise_feature_level(args.dry_run).await {
-        Err(error) if error.kind() == ErrorKind::Unreachable && is_older(remote).await => {
-            let message = "the nodes run an older release; install the new one there first";
-            return Err(Error::new(ErrorKind::VersionMismatch, message).outcome(Outcome::NotApplied).into());
-        }
-        reply => reply?,
-    };
+    let reply = remote.admin().raise_feature_level(args.dry_run).await?;
     match output.format {
         Format::Json => output.json(&json!({
             "feature_level": reply.feature_level,
@@ -46,11 +39,6 @@ pub(crate) async fn run(args: &Upgrade, remote: &Remote, output: &mut Output) ->
             sentences(&reply).iter().try_for_each(|text| output.sentence(&names.annotate(text)))
         }
     }
-}
-
-/// Whether a node answers that runs a release without feature levels.
-async fn is_older(remote: &Remote) -> bool {
-    remote.cluster_status().await.is_ok_and(|status| !status.cluster_id.is_empty() && status.feature_level == 0)
 }
 
 /// What was done or would be done, for people.

@@ -17,7 +17,7 @@ const NO_PROGRESS_MAX: Duration = Duration::from_secs(30);
 /// Check all data now.
 #[derive(Args, Debug)]
 pub struct Verify {
-    /// Also repair on nodes whose setting verify.repair is off, and replace differing replicas of releases before 0.6
+    /// Also repair on nodes whose setting verify.repair is off
     #[arg(long)]
     repair: bool,
 }

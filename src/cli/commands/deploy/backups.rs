@@ -69,7 +69,7 @@ pub(super) fn keep_files(fleet: &mut Fleet) -> anyhow::Result<()> {
 /// Refuses backups without a key after backups with one.
 pub(super) fn check_encryption(fleet: &Fleet) -> anyhow::Result<()> {
     let is_plain = fleet.survey.state.spec.backup.as_ref().is_some_and(|backup| backup.key_file.is_none());
-    // Release 0.4 forgets backups that are turned off, but their key stays on the host.
+    // A folder of release 0.4 has forgotten backups that were turned off, but their key stays on the host.
     let is_on_a_host = fleet.survey.facts.iter().flatten().any(|facts| facts.files.contains_key(BACKUP_KEY));
     let had_key = fleet.saved.latest_backup().map_or(is_on_a_host, |backup| backup.key_file.is_some());
     ensure!(
@@ -83,18 +83,15 @@ pub(super) fn check_encryption(fleet: &Fleet) -> anyhow::Result<()> {
 /// Tells the cluster which backups to expect, so that it warns if they stop. Call this after the units were changed.
 pub(super) fn announce(fleet: &mut Fleet) {
     let State { spec, last_backup, .. } = &fleet.survey.state;
-    if fleet.survey.status.has_fifth_level() {
-        let goes_on = |old: &Backup| {
-            spec.backup.as_ref().is_some_and(|new| new.target == old.target && (new.follow || !old.follow))
-        };
-        let earlier = last_backup.iter().chain(&fleet.saved.spec.backup);
-        let ended = earlier.filter(|old| !goes_on(old)).map(|old| vec![&*old.target, "--off"]);
-        let current = spec.backup.iter().map(|new| vec![&*new.target, "--every", EVERY]);
-        for words in ended.chain(current) {
-            if let Err(error) = fleet.ask::<serde_json::Value>(&[&["backup", "schedule"], &*words].concat()) {
-                print_message(&format!("warning: the cluster learns of its backups at the next `up`: {error:#}"));
-                return;
-            }
+    let goes_on =
+        |old: &Backup| spec.backup.as_ref().is_some_and(|new| new.target == old.target && (new.follow || !old.follow));
+    let earlier = last_backup.iter().chain(&fleet.saved.spec.backup);
+    let ended = earlier.filter(|old| !goes_on(old)).map(|old| vec![&*old.target, "--off"]);
+    let current = spec.backup.iter().map(|new| vec![&*new.target, "--every", EVERY]);
+    for words in ended.chain(current) {
+        if let Err(error) = fleet.ask::<serde_json::Value>(&[&["backup", "schedule"], &*words].concat()) {
+            print_message(&format!("warning: the cluster learns of its backups at the next `up`: {error:#}"));
+            return;
         }
     }
     fleet.survey.state.last_backup = fleet.survey.state.latest_backup().cloned();

@@ -28,7 +28,7 @@ pub(super) struct Description {
     #[arg(long)]
     replicas: Option<u32>,
     /// Port for clients and nodes [default: 7170]
-    #[arg(long, alias = "base-port")]
+    #[arg(long)]
     port: Option<u16>,
     /// Port for etcd's API
     #[arg(long, value_name = "PORT|off")]

@@ -119,7 +119,7 @@ impl Facts {
     }
 }
 
-/// The output of `meridian cluster status`, in all releases.
+/// The output of `meridian cluster status`.
 #[derive(Clone, Default, Debug, Deserialize)]
 #[serde(default)]
 pub(super) struct Status {
@@ -142,7 +142,7 @@ pub(super) struct Node {
     pub address: String,
     pub alive: bool,
     pub standing: String,
-    /// From release 0.6 on, while it starts or receives replicas.
+    /// While it starts or receives replicas.
     #[serde(default)]
     pub progress: Option<Progress>,
 }
@@ -157,11 +157,6 @@ impl Status {
     /// Whether nothing is wrong with the nodes. They must be added and replaced before a restore.
     pub(super) const fn has_healthy_nodes(&self) -> bool {
         self.healthy || self.lacks_only_rows
-    }
-
-    /// Whether all nodes run release 0.5 or a later one, for good.
-    pub(super) const fn has_fifth_level(&self) -> bool {
-        self.feature_level >= 5
     }
 
     pub(super) fn node(&self, id: u64) -> Option<&Node> {

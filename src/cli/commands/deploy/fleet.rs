@@ -233,14 +233,7 @@ impl Fleet {
 
     /// Why a node must not stop now. Empty if it may.
     pub(super) fn why_needed(&self, node: u64) -> anyhow::Result<Vec<String>> {
-        let refusals = self.refusals("drain", node)?;
-        if !refusals.is_empty() || self.survey.status.has_fifth_level() {
-            return Ok(refusals);
-        }
-        // Before release 0.5, a drain counts all members in contact. Only the doctor knows which of them can follow.
-        let doctor: Value = self.ask(&["cluster", "doctor", "--if-lost", &node.to_string()])?;
-        let stopped = doctor["without_quorum"].as_array().into_iter().flatten();
-        Ok(reasons(stopped.filter_map(|id| Some((PartitionId(id.as_u64()?), "too few other members can follow")))))
+        self.refusals("drain", node)
     }
 
     /// The status of the cluster. It lists a removed node for an hour only, so those of the hosts are asked for and added.

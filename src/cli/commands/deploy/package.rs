@@ -105,8 +105,9 @@ impl Package {
 /// Refuses a program that cannot run in a cluster with this feature level. `version` is the output of `meridian version`.
 pub(super) fn check_release(version: &str, feature_level: u32) -> anyhow::Result<()> {
     let release = version.strip_prefix("meridian ").context("the package is not Meridian")?;
-    let levels = [("0.1.", 1), ("0.2.", 2), ("0.3.", 3), ("0.4.", 4), ("0.5.", 5), ("0.6.", 6), ("0.7.", 7)];
-    if levels.iter().any(|(prefix, level)| release.starts_with(prefix) && *level < feature_level) {
+    // Release 0.8 knows level 8, and no release 0.N knows a higher level than N.
+    let minor = release.strip_prefix("0.").and_then(|rest| rest.split('.').next()?.parse::<u32>().ok());
+    if minor.is_some_and(|minor| minor < feature_level) {
         bail!("there is no way back to {release}, because the cluster has feature level {feature_level}");
     }
     Ok(())
@@ -128,12 +129,10 @@ mod tests {
 
     #[test]
     fn a_finished_upgrade_has_no_way_back() {
-        assert!(check_release("meridian 0.3.0+07e1", 3).is_ok() && check_release("meridian 0.30.0", 4).is_ok());
-        let own: u32 = env!("CARGO_PKG_VERSION_MINOR").parse().unwrap();
-        for level in 1..own {
-            let version = format!("meridian 0.{level}.0");
-            assert!(check_release(&version, level).is_ok() && check_release(&version, level + 1).is_err(), "{version}");
-        }
-        assert!(check_release("meridian 0.3.0+07e1", 4).is_err() && check_release("", 0).is_err());
+        let own = concat!("meridian ", env!("CARGO_PKG_VERSION"));
+        assert!(check_release(own, meridian_base::feature::Level::LATEST.number()).is_ok());
+        assert!(check_release("meridian 0.8.0+07e1", 8).is_ok() && check_release("meridian 0.80.0", 9).is_ok());
+        assert!(check_release("meridian 0.8.0+07e1", 9).is_err() && check_release("meridian 0.7.0", 8).is_err());
+        assert!(check_release("", 0).is_err());
     }
 }

@@ -264,7 +264,7 @@ impl Spec {
         }
     }
 
-    /// The `node.toml` of release 0.4.
+    /// The `node.toml` without the name of the node, as hosts that release 0.4 has set up still have it.
     pub(super) fn unnamed_node_toml(&self, host: &Host) -> String {
         let mut join = self.endpoints();
         join.retain(|endpoint| *endpoint != host.endpoint(self.port()));
@@ -357,7 +357,8 @@ impl Backup {
         let mut text = format!("{HEADER}TARGET=\"{target}\"\nMERIDIAN_ENDPOINTS={endpoints}\n");
         let mut options = format!("--keep {keep} --users");
         if self.key_file.is_some() {
-            // Release 0.3 ignores the variable, so it needs the flag. The variable stays if `more` replaces the options.
+            // The variable stays if `more` replaces the options. Deployed hosts have the flags, too: without them, `up` would
+            // find a change on each host.
             options += &format!(" --key {BACKUP_KEY}");
             text += &format!("MERIDIAN_BACKUP_KEY_FILE={BACKUP_KEY}\nVERIFY_OPTIONS=\"--key {BACKUP_KEY}\"\n");
         }
@@ -458,7 +459,7 @@ mod tests {
     }
 
     #[test]
-    fn each_release_gets_the_key_of_the_backups() {
+    fn each_service_gets_the_key_of_the_backups() {
         let spec = spec("hosts = ['h1']\nbackup = { target = '/b', key_file = 'key' }").unwrap();
         let text = spec.backup_on(0).unwrap().environment(&spec, "");
         for name in ["OPTIONS=", "VERIFY_OPTIONS="] {

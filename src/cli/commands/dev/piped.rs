@@ -8,7 +8,7 @@ use meridian_server::dev::DevCluster;
 use std::{io, thread};
 use tokio::sync::mpsc;
 
-/// Turns the commands on. It is no flag, because a library must also start older programs, which would refuse one.
+/// Turns the commands on. It is no flag, because only the test clusters of the libraries use it.
 const VARIABLE: &str = "MERIDIAN_DEV_COMMANDS";
 
 /// The lines of standard input, or none if the commands are off.

@@ -104,7 +104,7 @@ impl Access {
     pub(super) fn unknown_ports(&self) -> Option<String> {
         let nodes = &self.reply.nodes_unknown;
         let names = some_of(nodes.iter().map(|node| format!("n{node}")));
-        (!nodes.is_empty()).then(|| format!("the ports of {names} are not known: out of contact, or an older release"))
+        (!nodes.is_empty()).then(|| format!("the ports of {names} are not known: out of contact"))
     }
 
     pub(super) fn json(&self) -> Value {

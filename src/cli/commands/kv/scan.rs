@@ -42,10 +42,10 @@ const VALUE_CHARS_MIN: usize = 10;
 #[derive(Args, Debug, Default, Clone)]
 pub struct RangeArgs {
     /// First key of the range; without it, the range begins with the first row
-    #[arg(long, visible_alias = "from-key", alias = "start", value_name = "KEY", allow_negative_numbers = true)]
+    #[arg(long, visible_alias = "from-key", value_name = "KEY", allow_negative_numbers = true)]
     pub from: Option<OsString>,
     /// End of the range, which does not belong to it; without it, the range ends with the last row
-    #[arg(long, visible_alias = "to-key", alias = "end", value_name = "KEY", allow_negative_numbers = true)]
+    #[arg(long, visible_alias = "to-key", value_name = "KEY", allow_negative_numbers = true)]
     pub to: Option<OsString>,
     /// Include the key given with --to
     #[arg(long, requires = "to")]
@@ -202,7 +202,7 @@ impl Scan {
             options: Some(self.read.read_options(&options.consistency)?),
             ..Default::default()
         };
-        // Only folders need the prefix itself. Nodes before 0.6 refuse it beside bounds.
+        // Only folders need the prefix itself.
         if !request.delimiter.is_empty() {
             request.prefix = self.range.prefix(keys)?;
         }

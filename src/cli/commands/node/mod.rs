@@ -37,9 +37,6 @@ use tokio::time::{Instant, sleep};
 
 /// Time between two requests for the progress.
 const POLL_EVERY: Duration = Duration::from_millis(250);
-/// Nodes of the first release do not say how old their map is. If they show for this long that there is no drain, it is
-/// believed.
-const BELIEVED_AFTER: Duration = Duration::from_secs(5);
 /// A drained node counts as needed if all answers say so for this long. A single answer may come from an old map.
 const NEEDED_AFTER: Duration = Duration::from_secs(5);
 /// The wait ends when no node has answered for this long. The drain itself continues.
@@ -244,36 +241,24 @@ enum Progress {
 struct Watched {
     /// The standing that the command asked for.
     target: v1::NodeStanding,
-    /// Version of the first map that contains the command; 0 if the answer to the command did not say it.
+    /// Version of the first map that contains the command; 0 if the node was gone at once.
     since_version: u64,
-    /// Since when all answers have shown the node as if there had been no command.
-    contradicted_since: Option<Instant>,
 }
 
 impl Watched {
     /// Reads the progress from an answer.
-    fn progress(&mut self, reply: &v1::SetNodeStandingReply, now: Instant) -> Progress {
+    fn progress(&self, reply: &v1::SetNodeStandingReply) -> Progress {
         use v1::NodeStanding::{Active, Draining, Gone, Leaving, Removed, Unspecified};
-        let has_versions = self.since_version > 0 && reply.map_version > 0;
-        if has_versions && reply.map_version < self.since_version {
+        if reply.map_version < self.since_version {
             return Progress::Waiting;
         }
-        let is_contradicted = match (self.target, reply.standing()) {
-            (_, Removed | Gone) => return Progress::Done,
-            (Draining, Draining | Leaving) => {
-                let is_leading = reply.leaders > 0 || !reply.waiting.is_empty();
-                return if is_leading { Progress::Waiting } else { Progress::Done };
-            }
-            (_, Leaving) => false,
-            (_, Active | Draining | Unspecified) => true,
-        };
-        if !is_contradicted {
-            self.contradicted_since = None;
-            return Progress::Waiting;
+
+        match (self.target, reply.standing()) {
+            (_, Removed | Gone) => Progress::Done,
+            (Draining, Draining | Leaving) if reply.leaders == 0 && reply.waiting.is_empty() => Progress::Done,
+            (Draining, Draining) | (_, Leaving) => Progress::Waiting,
+            (_, Active | Draining | Unspecified) => Progress::Cancelled,
         }
-        let since = *self.contradicted_since.get_or_insert(now);
-        let is_certain = has_versions || now.duration_since(since) >= BELIEVED_AFTER;
-        if is_certain { Progress::Cancelled } else { Progress::Waiting }
     }
 }
 
@@ -290,7 +275,7 @@ async fn wait(
     first: v1::SetNodeStandingReply,
 ) -> Result<v1::SetNodeStandingReply, Failure> {
     let deadline = Instant::now() + Duration::from_millis(wait_max);
-    let mut watched = Watched { target, since_version: first.map_version, contradicted_since: None };
+    let watched = Watched { target, since_version: first.map_version };
     let bar = progress_bar(remaining(&first, target), target);
     let (mut reply, mut answered_at) = (first, Instant::now());
     loop {
@@ -298,7 +283,7 @@ async fn wait(
         bar.set_position(bar.length().unwrap_or(remaining).saturating_sub(remaining));
         let waiting = distinct_reasons(&reply.waiting);
         bar.set_message(waiting.first().cloned().unwrap_or_default());
-        match watched.progress(&reply, Instant::now()) {
+        match watched.progress(&reply) {
             Progress::Done => {
                 bar.finish_and_clear();
                 return Ok(reply);
@@ -392,30 +377,18 @@ mod tests {
     #[test]
     fn an_answer_from_an_old_map_does_not_mean_that_a_command_was_cancelled() {
         use v1::NodeStanding::{Active, Draining, Leaving, Removed};
-        let now = Instant::now();
-        let watch = |target, since_version| Watched { target, since_version, contradicted_since: None };
-        let mut leaving = watch(Leaving, 7);
-        assert_eq!(leaving.progress(&reply(Active, 0, 6), now), Progress::Waiting, "from before the command");
-        assert_eq!(leaving.progress(&reply(Leaving, 0, 7), now), Progress::Waiting);
-        assert_eq!(leaving.progress(&reply(Removed, 0, 9), now), Progress::Done);
-        assert_eq!(leaving.progress(&reply(Active, 0, 9), now), Progress::Cancelled);
-        let mut draining = watch(Draining, 7);
-        assert_eq!(draining.progress(&reply(Active, 0, 6), now), Progress::Waiting, "it may lead something by now");
-        assert_eq!(draining.progress(&reply(Draining, 2, 7), now), Progress::Waiting);
-        assert_eq!(draining.progress(&reply(Draining, 0, 7), now), Progress::Done);
+        let watch = |target, since_version| Watched { target, since_version };
+        let leaving = watch(Leaving, 7);
+        assert_eq!(leaving.progress(&reply(Active, 0, 6)), Progress::Waiting, "from before the command");
+        assert_eq!(leaving.progress(&reply(Leaving, 0, 7)), Progress::Waiting);
+        assert_eq!(leaving.progress(&reply(Removed, 0, 9)), Progress::Done);
+        assert_eq!(leaving.progress(&reply(Active, 0, 9)), Progress::Cancelled);
+        let draining = watch(Draining, 7);
+        assert_eq!(draining.progress(&reply(Active, 0, 6)), Progress::Waiting, "it may lead something by now");
+        assert_eq!(draining.progress(&reply(Draining, 2, 7)), Progress::Waiting);
+        assert_eq!(draining.progress(&reply(Draining, 0, 7)), Progress::Done);
         let unsure = v1::NodeBlocker { partition: 3, why: "its leader is not known yet".into() };
         let unsure = v1::SetNodeStandingReply { waiting: vec![unsure], ..reply(Draining, 0, 7) };
-        assert_eq!(draining.progress(&unsure, now), Progress::Waiting);
-    }
-
-    #[test]
-    fn answers_without_a_map_version_are_believed_after_a_while() {
-        use v1::NodeStanding::{Active, Leaving};
-        let began = Instant::now();
-        let mut watched = Watched { target: Leaving, since_version: 0, contradicted_since: None };
-        assert_eq!(watched.progress(&reply(Active, 0, 0), began), Progress::Waiting);
-        assert_eq!(watched.progress(&reply(Leaving, 0, 0), began + BELIEVED_AFTER), Progress::Waiting);
-        assert_eq!(watched.progress(&reply(Active, 0, 0), began + BELIEVED_AFTER), Progress::Waiting, "counted anew");
-        assert_eq!(watched.progress(&reply(Active, 0, 0), began + 2 * BELIEVED_AFTER), Progress::Cancelled);
+        assert_eq!(draining.progress(&unsure), Progress::Waiting);
     }
 }

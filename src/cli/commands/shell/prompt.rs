@@ -230,7 +230,7 @@ async fn keys(options: &Options, typed: &[u8]) -> Result<(Vec<String>, Listed), 
     let mut listed = Listed::All;
     if rows.len() as u64 > KEYS_MAX {
         request.delimiter = Bytes::from_static(DELIMITER);
-        // Integer keys have no folders, and neither has a cluster below feature level 6.
+        // Integer keys have no folders.
         if let Ok(folders) = remote.scan(request).await {
             rows = folders.rows;
         }

@@ -129,11 +129,9 @@ pub(super) async fn run(args: &Import, store: String, options: &Options, output:
 
 async fn work(args: &Import, steps: &mut Steps<'_>) -> Result<Report, Failure> {
     let protection = Protection::of(steps.source, &args.source).await?;
-    let mut higher = limits::HigherLimits::default();
-    if let Some(access) = steps.target.access().await? {
-        steps.target.request_bytes_max = limits::REQUEST_BYTES.here(&access) as usize;
-        higher = limits::compare(steps.source, &access).await;
-    }
+    let access = steps.target.access().await?;
+    steps.target.request_bytes_max = limits::REQUEST_BYTES.here(&access) as usize;
+    let higher = limits::compare(steps.source, &access).await;
     higher.missing.iter().for_each(|missing| steps.progress.say(&format!("warning: {}", report::text_of(missing))));
     warn_before_copy(args, steps, protection).await?;
 
@@ -172,7 +170,7 @@ async fn warn_before_copy(args: &Import, steps: &Steps<'_>, protection: Protecti
     for what in &plan.not_copied {
         steps.progress.say(&format!("warning: will not copy {what}"));
     }
-    let Some(access) = steps.target.access().await? else { return Ok(()) };
+    let access = steps.target.access().await?;
     for missing in (Facts { access: &access, protection, plan: &plan }).missing_before_copy() {
         steps.progress.say(&format!("warning: {}", report::text_of(&missing)));
     }

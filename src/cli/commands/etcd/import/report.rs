@@ -22,14 +22,13 @@ use meridian_placement::access::ANONYMOUS;
 use serde_json::json;
 
 /// An import that opens its store.
-#[derive(Default)]
 pub(super) struct Report {
     /// The last revision of the source that the store has.
     pub(super) source_revision: i64,
     /// As [`super::changes::Changes::expired`].
     pub(super) expired: Option<(u64, String)>,
     users: Plan,
-    access: Option<Access>,
+    access: Access,
     pub(super) missing: Vec<Missing>,
     pub(super) limit_warnings: Vec<String>,
     changes_for_others: Vec<String>,
@@ -53,21 +52,26 @@ impl Report {
         doubtful: &[Doubtful],
     ) -> Result<Self, Failure> {
         let target = &steps.target;
-        let mut report = Self { access: target.access().await?, users, ..Self::default() };
-        if let Some(access) = &report.access {
-            let facts = Facts { access, protection, plan: &report.users };
-            let stray_key = target.first_key_in(&facts.keys_without_writer()).await?;
-            report.missing = facts.missing(stray_key.as_deref());
-            report.changes_for_others = facts.changes_for_others(&other_stores(target).await?);
-        } else {
-            report.missing.push(Missing::access_unknown(&target.name));
-        }
-        report.missing.extend(Missing::locks(doubtful));
-        report.doubtful_leases = doubtful.iter().filter(|lease| lease.lock.is_none()).count();
-        if protection == Protection::Users {
-            report.differences = differences::find(steps.source, &report.users).await?;
-        }
-        Ok(report)
+        let access = target.access().await?;
+        let facts = Facts { access: &access, protection, plan: &users };
+        let stray_key = target.first_key_in(&facts.keys_without_writer()).await?;
+        let mut missing = facts.missing(stray_key.as_deref());
+        missing.extend(Missing::locks(doubtful));
+
+        let changes_for_others = facts.changes_for_others(&other_stores(target).await?);
+        let differences =
+            if protection == Protection::Users { differences::find(steps.source, &users).await? } else { Vec::new() };
+        Ok(Self {
+            source_revision: 0,
+            expired: None,
+            users,
+            access,
+            missing,
+            limit_warnings: Vec::new(),
+            changes_for_others,
+            differences,
+            doubtful_leases: doubtful.iter().filter(|lease| lease.lock.is_none()).count(),
+        })
     }
 
     fn not_copied(&self, steps: &Steps<'_>) -> Vec<String> {
@@ -118,7 +122,7 @@ impl Report {
                 "keyspace": name, "safe_to_switch": self.missing.is_empty(), "keys": state.keys, "leases": state.leases,
                 "written": written, "revision": state.revision, "source_revision": self.source_revision,
                 "users": self.users.users, "roles": self.users.roles, "not_copied": not_copied, "warnings": warnings,
-                "missing": self.missing, "access": self.access.as_ref().map(Access::json),
+                "missing": self.missing, "access": self.access.json(),
                 "changes_for_others": self.changes_for_others, "differences": self.differences,
                 "expired_keys": self.expired.as_ref().map_or(0, |(count, _)| *count),
             }))?,
@@ -157,9 +161,8 @@ impl Report {
     }
 
     fn print_access(&self, output: &mut Output) -> Result<(), Failure> {
-        let Some(access) = &self.access else { return Ok(()) };
         output.line("")?;
-        access.print(output)?;
+        self.access.print(output)?;
         output.line("")?;
         if self.changes_for_others.is_empty() {
             return output.line("for other clients of this cluster, nothing changes");
@@ -172,7 +175,7 @@ impl Report {
             let steps: String = self.missing.iter().map(|missing| format!("\n* {}", text_of(missing))).collect();
             return format!("do not switch yet: the store answers now, but{steps}");
         }
-        let needs_no_user = self.access.iter().flat_map(Access::reaching).any(|user| user.name == ANONYMOUS);
+        let needs_no_user = self.access.reaching().any(|user| user.name == ANONYMOUS);
         let how = if needs_no_user { "these endpoints" } else { "these users and endpoints" };
         format!("safe to switch: the store answers now. Start the clients with {how}")
     }

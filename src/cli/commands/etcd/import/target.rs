@@ -102,14 +102,11 @@ impl Target {
         Ok(None)
     }
 
-    /// Who reaches the store. `None`: the node that answers runs an older release, which cannot tell.
-    pub(super) async fn access(&self) -> Result<Option<Access>, Failure> {
+    /// Who reaches the store.
+    pub(super) async fn access(&self) -> Result<Access, Failure> {
         let admin = self.remote.admin();
-        match insist(self.patience, async |_| Ok(admin.etcd_access(&self.name).await?)).await {
-            Ok(reply) => Ok(Some(Access { store: self.name.clone(), reply })),
-            Err(error) if error.kind() == ErrorKind::VersionMismatch => Ok(None),
-            Err(error) => Err(error.into()),
-        }
+        let reply = insist(self.patience, async |_| Ok(admin.etcd_access(&self.name).await?)).await?;
+        Ok(Access { store: self.name.clone(), reply })
     }
 
     /// Adds a key to the next batch, which deletes it if its version is 0.
@@ -197,7 +194,6 @@ impl Target {
             ErrorKind::MemoryFull | ErrorKind::DiskFull => {
                 format!("make room on each node with a replica of {name}, and run the import again")
             }
-            ErrorKind::VersionMismatch => "an import needs feature level 5: see `meridian cluster upgrade`".to_owned(),
             _ if may_pass(&error) => "run the import again when the cluster works".to_owned(),
             _ => return error.into(),
         };

@@ -67,8 +67,9 @@ impl Plan {
         let admin = target.remote.admin();
         match insist(target.patience, async |_| Ok(admin.users_and_roles().await?)).await {
             Ok(existing) => {
-                let access = target.access().await?.filter(|access| access.is_open() && access.store != ETCD_KEYSPACE);
-                let names_in_use = access.map(|access| access.reply.unknown_names).unwrap_or_default();
+                let access = target.access().await?;
+                let is_open_tenant = access.is_open() && access.store != ETCD_KEYSPACE;
+                let names_in_use = if is_open_tenant { access.reply.unknown_names } else { Vec::new() };
                 Ok(Self { names_in_use, ..Self::default() }.with(&saved, &existing, &target.name, renamed))
             }
             Err(error) if error.kind() == ErrorKind::PermissionDenied => {

@@ -31,12 +31,6 @@ impl Missing {
         Self { kind, why, commands: commands.into_iter().collect() }
     }
 
-    /// The node that answers cannot tell who reaches the store.
-    pub(super) fn access_unknown(store: &str) -> Self {
-        let why = "a node of an older release cannot tell who reaches the store; upgrade it, and check that".to_owned();
-        Self::new("access_unknown", why, [format!("meridian etcd access --store {}", short_name(store))])
-    }
-
     /// The locks whose holders may still live.
     pub(super) fn locks(doubtful: &[Doubtful]) -> Option<Self> {
         let locks: Vec<(i64, &String)> = doubtful.iter().filter_map(|one| Some((one.id, one.lock.as_ref()?))).collect();
