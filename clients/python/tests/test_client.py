@@ -39,23 +39,21 @@ def silent() -> Iterator[str]:
         yield f"127.0.0.1:{server.getsockname()[1]}"
 
 
-def test_an_error_names_its_kind_its_reason_and_the_outcome(meridian_client: Client) -> None:
+def test_an_error_names_its_kind_and_the_outcome(meridian_client: Client) -> None:
     with pytest.raises(KeyspaceUnknownError) as failed:
         meridian_client.keyspace("nothing").put("a", "1")
     error = failed.value
     assert isinstance(error, RequestError) and isinstance(error, MeridianError)
-    assert (error.kind, error.reason, error.outcome) == ("KEYSPACE_UNKNOWN", "KEYSPACE_UNKNOWN", "not applied")
+    assert (error.kind, error.outcome) == ("KEYSPACE_UNKNOWN", "not applied")
     assert not error.is_retryable and not error.maybe_applied
     assert str(error) == f"KEYSPACE_UNKNOWN: {error.message} (write: not applied)"
     copy = pickle.loads(pickle.dumps(error))
     assert type(copy) is type(error) and copy.__dict__ == error.__dict__
 
 
-def test_a_kind_without_a_class_has_that_of_its_reason() -> None:
-    facts = {"kind": "NEWER", "reason": "NO_QUORUM"}
-    assert type(_errors.make(facts)) is meridian_kv.NoQuorumError
-    # Each kind can be caught: by its own class, or by that of its reason.
-    assert all(type(_errors.make({"kind": kind, "reason": reason})) is not MeridianError for kind, reason in error_kinds())
+def test_each_kind_has_its_own_class() -> None:
+    assert [type(_errors.make({"kind": kind})).KIND for kind in error_kinds()] == error_kinds()
+    assert type(_errors.make({"kind": "NEWER"})) is MeridianError
 
 
 @pytest.fixture

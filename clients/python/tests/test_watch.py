@@ -57,7 +57,7 @@ def test_integer_keys(numbers: Keyspace[int]) -> None:
 
 
 def test_a_token_can_be_too_old() -> None:
-    error = _errors.make({"kind": "HISTORY_COMPACTED", "reason": "SESSION_EXPIRED", "metadata": {"oldest_token": "01ff"}})
+    error = _errors.make({"kind": "HISTORY_COMPACTED", "metadata": {"oldest_token": "01ff"}})
     assert isinstance(error, HistoryCompactedError) and error.oldest_token == b"\x01\xff"
 
 

@@ -37,8 +37,6 @@ class MeridianError(Exception):
 
     #: The exact cause, such as `"NO_QUORUM"`.
     kind: str
-    #: The cause as one of those that the first release had. For a newer cause it is the nearest old one.
-    reason: str
     #: What was wrong, with which value, what the limit is, and what to do next. The text may change.
     message: str
     #: Whether the write was applied. `None` for reads.
@@ -57,7 +55,6 @@ class MeridianError(Exception):
         message: str = "",
         *,
         kind: str = "",
-        reason: str = "",
         outcome: Outcome | None = None,
         is_retryable: bool = False,
         retry_after: float | None = None,
@@ -66,7 +63,6 @@ class MeridianError(Exception):
     ) -> None:
         super().__init__(message)
         self.kind = kind or self.KIND
-        self.reason = reason or self.kind
         self.message, self.outcome, self.is_retryable = message, outcome, is_retryable
         self.retry_after, self.field, self.metadata = retry_after, field, metadata or {}
 
@@ -106,9 +102,7 @@ def _seconds(ms: str) -> str:
 def make(facts: dict[str, Any]) -> MeridianError:
     """The exception with these attributes, of the class for its kind."""
     facts = _in_seconds(facts)
-    # A kind that is newer than this module has the class of its reason.
-    known = _BY_KIND.get(facts["kind"]) or _BY_KIND.get(facts["reason"]) or MeridianError
-    return known(**facts)
+    return _BY_KIND.get(facts["kind"], MeridianError)(**facts)
 
 
 class UnavailableError(MeridianError):
@@ -225,7 +219,7 @@ class BatchTooLargeError(RequestError, kind="BATCH_TOO_LARGE"):
 
 
 class CrossPartitionError(RequestError, kind="CROSS_PARTITION"):
-    """The rows of a transaction are in several partitions, and the cluster has a feature level below 3."""
+    """A request that must lie in one partition does not. No call of this library raises it."""
 
 
 class RangeInvertedError(RequestError, kind="RANGE_INVERTED"):
@@ -323,7 +317,7 @@ class ClusterMismatchError(NodeError, kind="CLUSTER_MISMATCH"):
 
 
 class VersionMismatchError(NodeError, kind="VERSION_MISMATCH"):
-    """A node runs an older release than the request or the cluster needs."""
+    """A node runs an older release than the request or the cluster needs, or the cluster needs `meridian cluster upgrade`."""
 
 
 class CorruptError(NodeError, kind="CORRUPT"):

@@ -112,7 +112,7 @@ class Cluster:
         assert self._process.stdin is not None
         os.write(self._process.stdin.fileno(), f"{command}\n".encode())
         if (answer := self._next_line().decode().strip()) != "ok":
-            raise RuntimeError(answer or "the cluster does not answer; is `meridian` older than 0.7?")
+            raise RuntimeError(answer or "the cluster does not answer")
 
     def kill(self, node: int) -> None:
         """Ends a node as a crash would. `node` is an index of `addresses`."""
