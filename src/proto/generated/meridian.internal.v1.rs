@@ -59,7 +59,7 @@ pub struct JoinRequest {
     /// The current start of the process's data directory.
     #[prost(message, optional, tag = "9")]
     pub start: ::core::option::Option<Start>,
-    /// The highest feature level that the process knows. 0: its release knows level 1 only.
+    /// The highest feature level that the process knows.
     #[prost(uint32, tag = "10")]
     pub feature_level: u32,
 }
@@ -97,7 +97,7 @@ pub struct ResumeRequest {
     /// How far the logs of its replicas reach.
     #[prost(message, repeated, tag = "5")]
     pub logs: ::prost::alloc::vec::Vec<ReplicaLog>,
-    /// The highest feature level that the process knows. 0: its release knows level 1 only.
+    /// The highest feature level that the process knows.
     #[prost(uint32, tag = "6")]
     pub feature_level: u32,
     /// Version of the users that the process knows.
@@ -188,7 +188,7 @@ pub struct ReserveReply {
     /// Id of the cluster that the answering process belongs to. Empty: none.
     #[prost(string, tag = "4")]
     pub cluster_id: ::prost::alloc::string::String,
-    /// The address that the answering process tells others. Empty up to release 0.4.
+    /// The address that the answering process tells others.
     #[prost(string, tag = "5")]
     pub advertised: ::prost::alloc::string::String,
 }
@@ -244,23 +244,23 @@ pub struct Hello {
     /// Lane of the connection. Frames arrive in order within a lane. 1: chunks of snapshots. 0: all other frames.
     #[prost(uint32, tag = "7")]
     pub lane: u32,
-    /// The current start of the caller's data directory. Left out: it has none, or runs the first release.
+    /// The current start of the caller's data directory. Left out: it has none.
     #[prost(message, optional, tag = "8")]
     pub start: ::core::option::Option<Start>,
     /// The name that an operator gave to the caller. Empty: none.
     #[prost(string, tag = "9")]
     pub name: ::prost::alloc::string::String,
-    /// The highest feature level that the caller knows. 0: its release knows level 1 only.
+    /// The highest feature level that the caller knows.
     #[prost(uint32, tag = "10")]
     pub feature_level: u32,
-    /// The release that the caller runs, such as `0.3.0`. Empty: a release before that one.
+    /// The release that the caller runs, such as `0.8.0`.
     #[prost(string, tag = "11")]
     pub release: ::prost::alloc::string::String,
-    /// The address at which the sender is reached now. The map may still have an older one. Empty up to release 0.4.
+    /// The address at which the sender is reached now. The map may still have an older one.
     #[prost(string, tag = "12")]
     pub address: ::prost::alloc::string::String,
 }
-/// The answer to a `Hello` that has a feature level. A caller without one gets an empty message.
+/// The answer to a `Hello`.
 ///
 /// A node that refuses the connection answers with a `meridian.v1.Error` instead. That message has no field above 15,
 /// and this one has no field below 16, so a caller can tell them apart.
@@ -476,7 +476,7 @@ pub mod internode_client {
                 .insert(GrpcMethod::new("meridian.internal.v1.Internode", "Resume"));
             self.inner.unary(req, path, codec).await
         }
-        /// Tells how far a node has come that reads its log, and sends no pings yet. Releases before 0.6 lack this call.
+        /// Tells how far a node has come that reads its log, and sends no pings yet.
         pub async fn report_start(
             &mut self,
             request: impl tonic::IntoRequest<super::ReportStartRequest>,
@@ -657,7 +657,7 @@ pub mod internode_server {
             &self,
             request: tonic::Request<super::ResumeRequest>,
         ) -> std::result::Result<tonic::Response<super::ResumeReply>, tonic::Status>;
-        /// Tells how far a node has come that reads its log, and sends no pings yet. Releases before 0.6 lack this call.
+        /// Tells how far a node has come that reads its log, and sends no pings yet.
         async fn report_start(
             &self,
             request: tonic::Request<super::ReportStartRequest>,

@@ -37,7 +37,7 @@ pub struct ReadOptions {
     /// For `Get` in a transaction that has lost a race: reserve the row for this owner, a random number of the caller. The
     /// answer comes when the earlier owners have had their turns. The turn ends when the row is written, or after 50 ms;
     /// an owner that comes back gets up to a second. It is only advice: it keeps nobody from writing. Needs the right to write
-    /// the row. Releases before 0.4 ignore it.
+    /// the row.
     #[prost(fixed64, tag = "7")]
     pub reserve_for: u64,
     /// Ends the turn of `reserve_for` instead, for a transaction that does not write the row after all. With `lock_waiter`:
@@ -54,8 +54,7 @@ pub struct ReadOptions {
     #[prost(fixed64, tag = "10")]
     pub waits_since: u64,
     /// For scans, counts and `BatchGet`: the whole read shows one moment, or it fails. That includes all pages of a scan, which
-    /// must end within five minutes. It has every write that was acknowledged before, at any `consistency`. Nodes before release
-    /// 0.8 ignore it: check `ReadInfo.one_moment`.
+    /// must end within five minutes. It has every write that was acknowledged before, at any `consistency`.
     #[prost(bool, tag = "11")]
     pub snapshot: bool,
     /// For LINEARIZABLE and LEASE: read each partition at a moment of its own. That saves a round trip, but an answer can miss a
@@ -103,7 +102,7 @@ pub struct ReadInfo {
     /// For scans: what reading this partition cost.
     #[prost(message, optional, tag = "11")]
     pub scan: ::core::option::Option<ScanCost>,
-    /// For a read with `ReadOptions.at`: the time of the rows. If it is 0, the node runs a release that ignores the option.
+    /// For a read with `ReadOptions.at`: the time of the rows.
     #[prost(fixed64, tag = "12")]
     pub at: u64,
     /// Whether transactions over several partitions had locked rows of this partition. They can still change other rows, with
@@ -116,11 +115,11 @@ pub struct ReadInfo {
     #[prost(bool, tag = "14")]
     pub is_reserved: bool,
     /// For `Get` with `lock_waiter`: the place in the queue. 0: the caller is in no queue, so it should pause before it asks
-    /// again. That happens if the queue is full, and with nodes before release 0.5.
+    /// again. That happens if the queue is full.
     #[prost(fixed64, tag = "15")]
     pub waits_since: u64,
     /// For scans, counts and `BatchGet`: the whole answer shows a state that the keyspace had at one moment. False at weak
-    /// levels, with `separate_moments`, and if one moment was impossible. Nodes before release 0.8 never set it.
+    /// levels, with `separate_moments`, and if one moment was impossible.
     #[prost(bool, tag = "16")]
     pub one_moment: bool,
     /// With `one_moment`: the time at which the rows were read, if they were too busy to be read in the present, or for
@@ -221,15 +220,15 @@ pub struct Error {
     /// The gRPC status code.
     #[prost(int32, tag = "1")]
     pub code: i32,
-    /// The nearest cause that release 0.1 knows, such as SESSION_EXPIRED for HISTORY_COMPACTED. Programs should match
+    /// The nearest of a fixed set of causes, such as SESSION_EXPIRED for HISTORY_COMPACTED. Programs should match
     /// `metadata\["kind"\]` instead. In a status: `ErrorInfo.reason`, with the domain "meridian".
     #[prost(string, tag = "2")]
     pub reason: ::prost::alloc::string::String,
     /// An explanation for people: what was wrong, with the value and the limit, and what to do. Its text can change.
     #[prost(string, tag = "3")]
     pub message: ::prost::alloc::string::String,
-    /// The facts of the message, for programs. `kind` is the exact cause, as docs/use/errors.md names it. Nodes before release 0.4
-    /// leave it out if it equals `reason`. In a status: `ErrorInfo.metadata`.
+    /// The facts of the message, for programs. `kind` is the exact cause, as docs/use/errors.md names it.
+    /// In a status: `ErrorInfo.metadata`.
     #[prost(btree_map = "string, string", tag = "4")]
     pub metadata: ::prost::alloc::collections::BTreeMap<
         ::prost::alloc::string::String,
@@ -648,7 +647,7 @@ pub struct IncrementRequest {
     #[prost(message, optional, tag = "5")]
     pub session: ::core::option::Option<WriteSession>,
     /// Gives the row this time to live in milliseconds, unless it expires already. So the first increment of a counter starts
-    /// its time. Needs feature level 5. Nodes before release 0.5 ignore it: check `ListEndpointsReply.feature_level` first.
+    /// its time.
     #[prost(uint64, tag = "6")]
     pub ttl_ms: u64,
 }
@@ -742,13 +741,11 @@ pub struct BatchRequest {
     /// The writes: by default 1 to 1,000, with up to 2 MiB of keys and values together. Each one must have another key.
     #[prost(message, repeated, tag = "2")]
     pub items: ::prost::alloc::vec::Vec<BatchItem>,
-    /// True: either all writes are applied or none. If one condition does not hold, nothing is applied. Below feature
-    /// level 3, all keys must lie in one partition; otherwise the request fails with CROSS_PARTITION. False: each write is
-    /// applied or fails on its own.
+    /// True: either all writes are applied or none. If one condition does not hold, nothing is applied.
+    /// False: each write is applied or fails on its own.
     #[prost(bool, tag = "3")]
     pub atomic: bool,
-    /// Makes it safe to repeat the request: each write is applied once. A batch that is not atomic needs feature level 4 for
-    /// that. Below it, such a batch is applied again when it is repeated.
+    /// Makes it safe to repeat the request: each write is applied once.
     #[prost(message, optional, tag = "4")]
     pub session: ::core::option::Option<WriteSession>,
     /// Largest size of the answer in bytes, up to 8 MiB. 0: 4 MiB. If the previous rows that `return_previous` asks for
@@ -759,7 +756,7 @@ pub struct BatchRequest {
     #[prost(message, optional, tag = "6")]
     pub transaction: ::core::option::Option<TransactRequest>,
     /// For nodes and the client library, with a `Route`: this is one write of a batch that is not atomic. The other writes have
-    /// the same session and sequence. Needs feature level 4.
+    /// the same session and sequence.
     #[prost(bool, tag = "7")]
     pub part: bool,
     /// For `meridian backup restore`: the rows come from a backup. A partition that has lost all rows accepts only such batches.
@@ -814,8 +811,7 @@ pub struct TransactRequest {
     #[prost(message, repeated, tag = "2")]
     pub ranges: ::prost::alloc::vec::Vec<RangeCheck>,
     /// The writes, up to 1,000, with up to 2 MiB of keys and values together. Each one must have another key. Rows and ranges
-    /// can lie in any partitions and keyspaces. Below feature level 3, a transaction that writes must lie in one partition;
-    /// otherwise the request fails with CROSS_PARTITION.
+    /// can lie in any partitions and keyspaces.
     #[prost(message, repeated, tag = "3")]
     pub writes: ::prost::alloc::vec::Vec<KeyedItem>,
     /// Makes it safe to repeat the request.
@@ -907,8 +903,7 @@ pub struct DeleteRangeRequest {
     /// Makes it safe to repeat the request.
     #[prost(message, optional, tag = "3")]
     pub session: ::core::option::Option<WriteSession>,
-    /// Deletes only keys that begin with these bytes, as in `ScanRequest.prefix`. Nodes before release 0.4
-    /// ignore this field and delete all rows, so finish the upgrade before you use it.
+    /// Deletes only keys that begin with these bytes, as in `ScanRequest.prefix`.
     #[prost(bytes = "bytes", tag = "4")]
     pub prefix: ::prost::bytes::Bytes,
 }
@@ -939,7 +934,7 @@ pub struct ScanRequest {
     #[prost(message, optional, tag = "2")]
     pub range: ::core::option::Option<KeyRange>,
     /// Reads only keys that begin with these bytes. Empty: no prefix. With `range`, a key must satisfy both, and there may be
-    /// no such key. Nodes before release 0.6 refuse a prefix with bounds.
+    /// no such key.
     #[prost(bytes = "bytes", tag = "3")]
     pub prefix: ::prost::bytes::Bytes,
     /// Order of the rows.
@@ -987,8 +982,7 @@ pub struct ScanRequest {
     /// finds the position without reading the rows before it. A hashed keyspace reads their keys, and refuses more than 10,000.
     /// It is ignored with a `page_token`, so later pages may leave it out.
     ///
-    /// It excludes `delimiter`, `with_checks`, `since` and SKIP. Needs feature level 6. Nodes before release 0.6 ignore it: check
-    /// `ListEndpointsReply.feature_level` first.
+    /// It excludes `delimiter`, `with_checks`, `since` and SKIP.
     #[prost(uint64, tag = "16")]
     pub offset: u64,
     /// Returns only the first row of each group, in the order of the scan. Keys are a group if they agree up to and with the
@@ -996,12 +990,11 @@ pub struct ScanRequest {
     /// delimiter, except in the answer to a request with a `Route`. `range` selects the rows before they are grouped, and `limit`
     /// counts groups. Empty: no groups.
     ///
-    /// It excludes `offset`, `with_checks`, `since` and integer keys. Needs feature level 6, as `offset` does.
+    /// It excludes `offset`, `with_checks`, `since` and integer keys.
     #[prost(bytes = "bytes", tag = "17")]
     pub delimiter: ::prost::bytes::Bytes,
     /// For `ScanStream` in an ordered keyspace: end the stream after a page that a partition without a replica on this node has
-    /// filled. That page has a `next_page_token`, with which the client continues at a node that has the rows. Nodes before
-    /// release 0.7 ignore it.
+    /// filled. That page has a `next_page_token`, with which the client continues at a node that has the rows.
     #[prost(bool, tag = "18")]
     pub hands_over: bool,
 }
@@ -1096,11 +1089,11 @@ pub struct WatchRowsRequest {
     #[prost(bool, tag = "6")]
     pub keys_only: bool,
     /// Return the changes of all partitions in the order of their versions, and all changes with the same version in one
-    /// reply. No change comes while one of the partitions has no quorum. Needs feature level 3.
+    /// reply. No change comes while one of the partitions has no quorum.
     #[prost(bool, tag = "7")]
     pub ordered: bool,
     /// True: many changes are sent in several replies (see `WatchRowsReply.more`). False: all changes with the same version
-    /// are one message, whatever its size. Nodes before release 0.5 ignore it.
+    /// are one message, whatever its size.
     #[prost(bool, tag = "8")]
     pub parts: bool,
 }
@@ -1115,11 +1108,11 @@ pub struct WatchRowsReply {
     /// change takes effect once.
     #[prost(bytes = "bytes", tag = "2")]
     pub token: ::prost::bytes::Bytes,
-    /// Confirms `WatchRowsRequest.ordered`, which a node of release 0.2 ignores.
+    /// Repeats `WatchRowsRequest.ordered`.
     #[prost(bool, tag = "3")]
     pub ordered: bool,
     /// With `ordered`: all changes up to this version have been sent, and no later one. A scan with the `resolved` of the first
-    /// reply as `ReadOptions.at` returns the rows to which the changes apply. Nodes before release 0.4 leave it out.
+    /// reply as `ReadOptions.at` returns the rows to which the changes apply.
     #[prost(fixed64, tag = "4")]
     pub resolved: u64,
     /// With `WatchRowsRequest.parts`: the next reply continues this one, which has no token. Append its changes to these. If the
@@ -1194,7 +1187,7 @@ pub struct Changes {
     /// Changes up to this version are final: later ones have a higher version.
     #[prost(fixed64, tag = "3")]
     pub resolved: u64,
-    /// Repeats `ChangesQuery.until`, which a node of release 0.2 ignores.
+    /// Repeats `ChangesQuery.until`.
     #[prost(fixed64, tag = "4")]
     pub until: u64,
 }
@@ -1919,8 +1912,7 @@ pub mod kv_client {
         /// can differ from that of the requests. `Reply.id` tells which request an answer belongs to.
         ///
         /// With the metadata `meridian-heartbeats: 1`, the node sends a message without answers about every 250 ms while it receives
-        /// or executes requests and has no answer to send. So a client can tell a slow node or link from a frozen one. Nodes before
-        /// release 0.5 send none.
+        /// or executes requests and has no answer to send. So a client can tell a slow node or link from a frozen one.
         pub async fn pipeline(
             &mut self,
             request: impl tonic::IntoStreamingRequest<Message = crate::batch::Requests>,
@@ -2142,11 +2134,11 @@ pub struct ListEndpointsReply {
     /// The largest message that this node accepts. A larger one ends the pipeline, with all its requests.
     #[prost(uint64, tag = "3")]
     pub message_bytes_max: u64,
-    /// Id of the cluster; empty up to release 0.4. Send it with each call as the metadata `meridian-cluster`: a node of
+    /// Id of the cluster. Send it with each call as the metadata `meridian-cluster`: a node of
     /// another cluster then refuses the call with CLUSTER_MISMATCH.
     #[prost(string, tag = "4")]
     pub cluster_id: ::prost::alloc::string::String,
-    /// The feature level of the cluster; 0 up to release 0.4.
+    /// The feature level of the cluster. A client must not read or write below level 8: nodes could ignore fields of this API.
     #[prost(uint32, tag = "5")]
     pub feature_level: u32,
 }
@@ -2166,8 +2158,7 @@ pub struct ListLeadersReply {
     /// The ranges, in ascending order. The first one has an empty `start`, and each ends where the next one begins.
     #[prost(message, repeated, tag = "2")]
     pub ranges: ::prost::alloc::vec::Vec<LeaderRange>,
-    /// The address of each node with a replica of the keyspace, as host:port. Nodes before release 0.6 list only those that
-    /// `ranges` names.
+    /// The address of each node with a replica of the keyspace, as host:port.
     #[prost(btree_map = "uint64, string", tag = "3")]
     pub addresses: ::prost::alloc::collections::BTreeMap<
         u64,
@@ -2225,10 +2216,10 @@ pub struct TopologyUpdate {
     /// With `WatchRequest.parts`: the next message continues this update. Append its lists to those of this message.
     #[prost(bool, tag = "10")]
     pub more: bool,
-    /// The feature level of the cluster, in every update that changes the map. 0: the node is of a release before 0.3.
+    /// The feature level of the cluster, in every update that changes the map.
     #[prost(uint32, tag = "11")]
     pub feature_level: u32,
-    /// From feature level 5 on, in every update that changes the map: no partition was recovered after this version of the map.
+    /// In every update that changes the map: no partition was recovered after this version of the map.
     #[prost(uint64, tag = "40")]
     pub last_recovery_version: u64,
 }
@@ -2511,7 +2502,6 @@ pub mod topology_client {
             self.inner.server_streaming(req, path, codec).await
         }
         /// Names a few nodes that a client can use, and says whether this one serves. For clients that do not follow the map.
-        /// Nodes before release 0.4 answer UNIMPLEMENTED.
         pub async fn list_endpoints(
             &mut self,
             request: impl tonic::IntoRequest<super::ListEndpointsRequest>,
@@ -2537,7 +2527,7 @@ pub mod topology_client {
             self.inner.unary(req, path, codec).await
         }
         /// Says which node leads which keys of a keyspace. A request that goes to that node needs no forwarding. The answer is
-        /// only a hint: every node still answers every request. Nodes before release 0.5 answer UNIMPLEMENTED.
+        /// only a hint: every node still answers every request.
         pub async fn list_leaders(
             &mut self,
             request: impl tonic::IntoRequest<super::ListLeadersRequest>,
@@ -2604,7 +2594,6 @@ pub mod topology_server {
             request: tonic::Request<super::WatchRequest>,
         ) -> std::result::Result<tonic::Response<Self::WatchStream>, tonic::Status>;
         /// Names a few nodes that a client can use, and says whether this one serves. For clients that do not follow the map.
-        /// Nodes before release 0.4 answer UNIMPLEMENTED.
         async fn list_endpoints(
             &self,
             request: tonic::Request<super::ListEndpointsRequest>,
@@ -2613,7 +2602,7 @@ pub mod topology_server {
             tonic::Status,
         >;
         /// Says which node leads which keys of a keyspace. A request that goes to that node needs no forwarding. The answer is
-        /// only a hint: every node still answers every request. Nodes before release 0.5 answer UNIMPLEMENTED.
+        /// only a hint: every node still answers every request.
         async fn list_leaders(
             &self,
             request: tonic::Request<super::ListLeadersRequest>,
@@ -2969,7 +2958,7 @@ pub struct InitRequest {
     /// Number of replicas for the keyspace `default`, and for keyspaces that are created without a number. 0: 3.
     #[prost(uint32, tag = "1")]
     pub replicas: u32,
-    /// Feature level of the new cluster, for tests of upgrades. 0: the newest one.
+    /// Feature level of the new cluster, for tests of upgrades: 8 or more. 0: the newest one.
     #[prost(uint32, tag = "2")]
     pub feature_level: u32,
 }
@@ -3167,7 +3156,7 @@ pub struct NodeStatus {
     /// Number of partitions that the node leads.
     #[prost(uint64, tag = "3")]
     pub leaders: u64,
-    /// The release that the node runs, such as `0.3.0`. Empty: a release before that one, or the node has not been in contact
+    /// The release that the node runs, such as `0.8.0`. Empty: the node has not been in contact
     /// since the answering node started.
     #[prost(string, tag = "10")]
     pub release: ::prost::alloc::string::String,
@@ -3175,7 +3164,7 @@ pub struct NodeStatus {
     /// that it does not hear.
     #[prost(uint64, optional, tag = "11")]
     pub round_trip_us: ::core::option::Option<u64>,
-    /// Left out for nodes that the answering node does not hear, and for releases before 0.6.
+    /// Left out for nodes that the answering node does not hear.
     #[prost(message, optional, tag = "12")]
     pub memory: ::core::option::Option<NodeMemory>,
 }
@@ -3314,8 +3303,7 @@ pub struct CreateKeyspaceRequest {
     /// order. For example, "g" and "p" make three partitions.
     #[prost(bytes = "bytes", repeated, tag = "7")]
     pub split_at: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
-    /// The zones in which its partitions are led, as in SetLeaderZonesRequest. Needs feature level 5. Nodes before release
-    /// 0.5 ignore this field, and answer with a keyspace without zones.
+    /// The zones in which its partitions are led, as in SetLeaderZonesRequest.
     #[prost(string, repeated, tag = "8")]
     pub leaders_in: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
@@ -3532,7 +3520,7 @@ pub struct PartitionLoad {
     /// About how much memory its rows take on the node of each replica.
     #[prost(uint64, tag = "6")]
     pub memory_bytes: u64,
-    /// Bytes of the answers that each replica remembers, so that a repeated write is applied once. 0 below feature level 6.
+    /// Bytes of the answers that each replica remembers, so that a repeated write is applied once.
     #[prost(uint64, tag = "7")]
     pub answer_bytes: u64,
 }
@@ -3628,7 +3616,7 @@ pub struct DiagnoseReply {
     /// What should be done although nothing is wrong now, for people: one line each.
     #[prost(string, repeated, tag = "11")]
     pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// The problems, the warnings and what is changing, for programs, the worst first. Nodes before release 0.6 send none.
+    /// The problems, the warnings and what is changing, for programs, the worst first.
     #[prost(message, repeated, tag = "12")]
     pub findings: ::prost::alloc::vec::Vec<Finding>,
 }
@@ -3707,7 +3695,7 @@ pub struct RestoreKeyspaceReply {
 /// A request without a token comes from the user `anonymous`. Until its grants are changed, it may do everything.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct User {
-    /// Name: 1 to 64 characters of a-z, 0-9, ".", "\_" and "-", beginning with a letter or, from feature level 4 on, a digit.
+    /// Name: 1 to 64 characters of a-z, 0-9, ".", "\_" and "-", beginning with a letter or a digit.
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
     /// What the user may do.
@@ -4112,7 +4100,7 @@ pub struct GetEtcdAccessReply {
     /// The ports at which nodes speak etcd's API, without those of stores on which the caller has no right.
     #[prost(message, repeated, tag = "1")]
     pub ports: ::prost::alloc::vec::Vec<EtcdPort>,
-    /// Ids of the nodes that have not told their ports. They are out of contact, or run an older release.
+    /// Ids of the nodes that have not told their ports. They are out of contact.
     #[prost(uint64, repeated, tag = "2")]
     pub nodes_unknown: ::prost::alloc::vec::Vec<u64>,
     /// The users who belong to the store or have a right on it, ordered by name. `anonymous` stands for calls without a login.
@@ -4189,11 +4177,11 @@ pub struct EtcdStore {
     /// Its quota of bytes. 0: none.
     #[prost(uint64, tag = "3")]
     pub quota_bytes: u64,
-    /// Left out if no replica has answered. Below feature level 4, only the replica of the node that was called answers.
+    /// Left out if no replica has answered.
     #[prost(message, optional, tag = "4")]
     pub figures: ::core::option::Option<EtcdFigures>,
     /// A later store of this name begins above this revision, even if all replicas are lost. It is 0 unless the store was dropped before,
-    /// or is ahead of the clock. Nodes before 0.7 leave it out.
+    /// or is ahead of the clock.
     #[prost(uint64, optional, tag = "5")]
     pub noted_revision: ::core::option::Option<u64>,
 }
@@ -4238,11 +4226,11 @@ pub struct EtcdUser {
     #[prost(string, tag = "1")]
     pub keyspace: ::prost::alloc::string::String,
     /// Names of its roles, as in `ListUsersReply.etcd_roles`. The role `root` gives the right admin on its store, and
-    /// `_etcd.a/root` on the store `_etcd.a`, from feature level 5 on. Neither needs a record. When a user with `root` gets
+    /// `_etcd.a/root` on the store `_etcd.a`. Neither needs a record. When a user with `root` gets
     /// another store, the role stays with the old one.
     #[prost(string, repeated, tag = "2")]
     pub roles: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Left out in a change: they stay as they are. Needs feature level 5.
+    /// Left out in a change: they stay as they are.
     #[prost(message, optional, tag = "3")]
     pub common_names: ::core::option::Option<CommonNames>,
 }
@@ -4272,7 +4260,7 @@ pub struct EtcdRole {
     /// Version of this record. Every change gives it a higher one.
     #[prost(uint64, tag = "2")]
     pub version: u64,
-    /// The store that has this role, and all its permissions. Needs feature level 5. Empty: the stores of its permissions.
+    /// The store that has this role, and all its permissions. Empty: the stores of its permissions.
     #[prost(string, tag = "3")]
     pub keyspace: ::prost::alloc::string::String,
 }
@@ -4451,7 +4439,7 @@ pub struct VerifyClusterRequest {
     /// A random number other than 0. Requests with the same number belong to one check.
     #[prost(uint64, tag = "1")]
     pub run: u64,
-    /// Also repairs on nodes whose setting `verify.repair` is off, and replaces differing replicas of releases before 0.6.
+    /// Also repairs on nodes whose setting `verify.repair` is off.
     #[prost(bool, tag = "2")]
     pub repair: bool,
 }
@@ -5055,7 +5043,7 @@ pub mod admin_client {
             req.extensions_mut().insert(GrpcMethod::new("meridian.v1.Admin", "SetUser"));
             self.inner.unary(req, path, codec).await
         }
-        /// Drops a keyspace with all its rows. From feature level 3 on, RestoreKeyspace can undo this for a day.
+        /// Drops a keyspace with all its rows. RestoreKeyspace can undo this for a day.
         pub async fn drop_keyspace(
             &mut self,
             request: impl tonic::IntoRequest<super::DropKeyspaceRequest>,
@@ -5155,7 +5143,7 @@ pub mod admin_client {
                 .insert(GrpcMethod::new("meridian.v1.Admin", "AlterKeyspace"));
             self.inner.unary(req, path, codec).await
         }
-        /// Changes the number of replicas of a keyspace, from feature level 4 on. Answers at once; the cluster then adds or removes
+        /// Changes the number of replicas of a keyspace. Answers at once; the cluster then adds or removes
         /// replicas while clients work. It is done when every partition in the answer of GetKeyspace has that many `replicas`. Can
         /// be repeated safely.
         pub async fn set_replicas(
@@ -5182,7 +5170,7 @@ pub mod admin_client {
                 .insert(GrpcMethod::new("meridian.v1.Admin", "SetReplicas"));
             self.inner.unary(req, path, codec).await
         }
-        /// Chooses the zones in which the partitions of a keyspace are led, from feature level 5 on. Answers at once; the cluster
+        /// Chooses the zones in which the partitions of a keyspace are led. Answers at once; the cluster
         /// then moves replicas and leaders while clients work. GetKeyspace has the progress. Can be repeated safely.
         pub async fn set_leader_zones(
             &mut self,
@@ -5331,7 +5319,7 @@ pub mod admin_client {
                 .insert(GrpcMethod::new("meridian.v1.Admin", "ListEtcdStores"));
             self.inner.unary(req, path, codec).await
         }
-        /// As `SetUser`, and also sets the store and the roles of the user, which `SetUser` leaves as they are. Needs feature level 4.
+        /// As `SetUser`, and also sets the store and the roles of the user, which `SetUser` leaves as they are.
         pub async fn set_etcd_user(
             &mut self,
             request: impl tonic::IntoRequest<super::SetEtcdUserRequest>,
@@ -5353,7 +5341,7 @@ pub mod admin_client {
                 .insert(GrpcMethod::new("meridian.v1.Admin", "SetEtcdUser"));
             self.inner.unary(req, path, codec).await
         }
-        /// Adds, changes or removes a role of etcd's API. Needs the right admin on everything, and feature level 4.
+        /// Adds, changes or removes a role of etcd's API. Needs the right admin on everything.
         pub async fn set_etcd_role(
             &mut self,
             request: impl tonic::IntoRequest<super::SetEtcdRoleRequest>,
@@ -5402,7 +5390,7 @@ pub mod admin_client {
                 .insert(GrpcMethod::new("meridian.v1.Admin", "RecoverCluster"));
             self.inner.unary(req, path, codec).await
         }
-        /// Tells the cluster of a backup or of its schedule. Needs the right read on every keyspace, and feature level 5. Can be
+        /// Tells the cluster of a backup or of its schedule. Needs the right read on every keyspace. Can be
         /// repeated safely.
         pub async fn report_backup(
             &mut self,
@@ -5429,7 +5417,7 @@ pub mod admin_client {
             self.inner.unary(req, path, codec).await
         }
         /// Tells the cluster that the restore of a keyspace begins or has ended, or that its missing rows are given up. Needs the
-        /// right admin on the keyspace, and feature level 5. Can be repeated safely.
+        /// right admin on the keyspace. Can be repeated safely.
         pub async fn report_restore(
             &mut self,
             request: impl tonic::IntoRequest<super::ReportRestoreRequest>,
@@ -5454,7 +5442,7 @@ pub mod admin_client {
                 .insert(GrpcMethod::new("meridian.v1.Admin", "ReportRestore"));
             self.inner.unary(req, path, codec).await
         }
-        /// One step of `meridian etcd import`. Needs the right admin on the keyspace of the store, and feature level 5.
+        /// One step of `meridian etcd import`. Needs the right admin on the keyspace of the store.
         pub async fn import_etcd(
             &mut self,
             request: impl tonic::IntoRequest<super::ImportEtcdRequest>,
@@ -5676,7 +5664,7 @@ pub mod admin_server {
             &self,
             request: tonic::Request<super::SetUserRequest>,
         ) -> std::result::Result<tonic::Response<super::SetUserReply>, tonic::Status>;
-        /// Drops a keyspace with all its rows. From feature level 3 on, RestoreKeyspace can undo this for a day.
+        /// Drops a keyspace with all its rows. RestoreKeyspace can undo this for a day.
         async fn drop_keyspace(
             &self,
             request: tonic::Request<super::DropKeyspaceRequest>,
@@ -5708,7 +5696,7 @@ pub mod admin_server {
             tonic::Response<super::AlterKeyspaceReply>,
             tonic::Status,
         >;
-        /// Changes the number of replicas of a keyspace, from feature level 4 on. Answers at once; the cluster then adds or removes
+        /// Changes the number of replicas of a keyspace. Answers at once; the cluster then adds or removes
         /// replicas while clients work. It is done when every partition in the answer of GetKeyspace has that many `replicas`. Can
         /// be repeated safely.
         async fn set_replicas(
@@ -5718,7 +5706,7 @@ pub mod admin_server {
             tonic::Response<super::SetReplicasReply>,
             tonic::Status,
         >;
-        /// Chooses the zones in which the partitions of a keyspace are led, from feature level 5 on. Answers at once; the cluster
+        /// Chooses the zones in which the partitions of a keyspace are led. Answers at once; the cluster
         /// then moves replicas and leaders while clients work. GetKeyspace has the progress. Can be repeated safely.
         async fn set_leader_zones(
             &self,
@@ -5762,12 +5750,12 @@ pub mod admin_server {
             tonic::Response<super::ListEtcdStoresReply>,
             tonic::Status,
         >;
-        /// As `SetUser`, and also sets the store and the roles of the user, which `SetUser` leaves as they are. Needs feature level 4.
+        /// As `SetUser`, and also sets the store and the roles of the user, which `SetUser` leaves as they are.
         async fn set_etcd_user(
             &self,
             request: tonic::Request<super::SetEtcdUserRequest>,
         ) -> std::result::Result<tonic::Response<super::SetUserReply>, tonic::Status>;
-        /// Adds, changes or removes a role of etcd's API. Needs the right admin on everything, and feature level 4.
+        /// Adds, changes or removes a role of etcd's API. Needs the right admin on everything.
         async fn set_etcd_role(
             &self,
             request: tonic::Request<super::SetEtcdRoleRequest>,
@@ -5782,7 +5770,7 @@ pub mod admin_server {
             tonic::Response<super::RecoverClusterReply>,
             tonic::Status,
         >;
-        /// Tells the cluster of a backup or of its schedule. Needs the right read on every keyspace, and feature level 5. Can be
+        /// Tells the cluster of a backup or of its schedule. Needs the right read on every keyspace. Can be
         /// repeated safely.
         async fn report_backup(
             &self,
@@ -5792,7 +5780,7 @@ pub mod admin_server {
             tonic::Status,
         >;
         /// Tells the cluster that the restore of a keyspace begins or has ended, or that its missing rows are given up. Needs the
-        /// right admin on the keyspace, and feature level 5. Can be repeated safely.
+        /// right admin on the keyspace. Can be repeated safely.
         async fn report_restore(
             &self,
             request: tonic::Request<super::ReportRestoreRequest>,
@@ -5800,7 +5788,7 @@ pub mod admin_server {
             tonic::Response<super::ReportRestoreReply>,
             tonic::Status,
         >;
-        /// One step of `meridian etcd import`. Needs the right admin on the keyspace of the store, and feature level 5.
+        /// One step of `meridian etcd import`. Needs the right admin on the keyspace of the store.
         async fn import_etcd(
             &self,
             request: tonic::Request<super::ImportEtcdRequest>,

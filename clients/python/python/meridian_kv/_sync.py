@@ -619,10 +619,10 @@ class Keyspace(Generic[K]):
             reverse: Returns the highest key first. `start` and `end` keep their meaning.
             limit: The largest number of rows.
             offset: Skips this number of rows in the order of the scan, unless there is a `page_token`. The nodes do not read
-                them, except in a hashed keyspace, where the most is 10,000. Needs feature level 6.
+                them, except in a hashed keyspace, where the most is 10,000.
             delimiter: Returns only the first row of each group, in the order of the scan. Keys that agree up to the first
                 delimiter after the prefix are a group. With `keys_only`, a key ends after that delimiter, as the name of a
-                folder. Needs feature level 6, and excludes `offset`.
+                folder. It excludes `offset`.
             keys_only: Returns keys and versions without values.
             page_rows: The largest number of rows that are fetched at once; 1,000 by default.
             page_token: Continues an earlier scan with the same arguments, from its `Page.next`.

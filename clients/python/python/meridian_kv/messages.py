@@ -179,13 +179,13 @@ class NodeStatus:
     replicas: int
     #: Number of partitions that the node leads.
     leaders: int
-    #: The release that the node runs, such as `0.3.0`. Empty: a release before that one, or the
-    #: node has not been in contact since the answering node started.
+    #: The release that the node runs, such as `0.8.0`. Empty: the node has not been in contact
+    #: since the answering node started.
     release: str
     #: Round trip from the answering node to this one, in microseconds. Left out for the answering
     #: node itself, and for nodes that it does not hear.
     round_trip_us: int | None
-    #: Left out for nodes that the answering node does not hear, and for releases before 0.6.
+    #: Left out for nodes that the answering node does not hear.
     memory: NodeMemory | None
 
 
@@ -410,8 +410,7 @@ class PartitionLoad:
     traffic_per_s: int
     #: About how much memory its rows take on the node of each replica.
     memory_bytes: int
-    #: Bytes of the answers that each replica remembers, so that a repeated write is applied once. 0
-    #: below feature level 6.
+    #: Bytes of the answers that each replica remembers, so that a repeated write is applied once.
     answer_bytes: int
 
 
@@ -477,8 +476,7 @@ class DiagnoseReply:
     driver_members: int
     #: What should be done although nothing is wrong now, for people: one line each.
     warnings: list[str]
-    #: The problems, the warnings and what is changing, for programs, the worst first. Nodes before
-    #: release 0.6 send none.
+    #: The problems, the warnings and what is changing, for programs, the worst first.
     findings: list[Finding]
 
 
@@ -531,8 +529,7 @@ class User:
     changed, it may do everything.
     """
 
-    #: Name: 1 to 64 characters of a-z, 0-9, ".", "_" and "-", beginning with a letter or, from
-    #: feature level 4 on, a digit.
+    #: Name: 1 to 64 characters of a-z, 0-9, ".", "_" and "-", beginning with a letter or a digit.
     name: str
     #: What the user may do.
     grants: list[Grant]
@@ -777,8 +774,7 @@ class GetEtcdAccessReply:
     #: The ports at which nodes speak etcd's API, without those of stores on which the caller has no
     #: right.
     ports: list[EtcdPort]
-    #: Ids of the nodes that have not told their ports. They are out of contact, or run an older
-    #: release.
+    #: Ids of the nodes that have not told their ports. They are out of contact.
     nodes_unknown: list[int]
     #: The users who belong to the store or have a right on it, ordered by name. `anonymous` stands
     #: for calls without a login.
@@ -844,11 +840,10 @@ class EtcdStore:
     nodes: list[int]
     #: Its quota of bytes. 0: none.
     quota_bytes: int
-    #: Left out if no replica has answered. Below feature level 4, only the replica of the node that
-    #: was called answers.
+    #: Left out if no replica has answered.
     figures: EtcdFigures | None
     #: A later store of this name begins above this revision, even if all replicas are lost. It is 0
-    #: unless the store was dropped before, or is ahead of the clock. Nodes before 0.7 leave it out.
+    #: unless the store was dropped before, or is ahead of the clock.
     noted_revision: int | None
 
 
@@ -885,10 +880,10 @@ class EtcdUser:
     #: The store of its calls, unless their port or TLS name chooses another. Empty: `_etcd`.
     keyspace: str
     #: Names of its roles, as in `ListUsersReply.etcd_roles`. The role `root` gives the right admin
-    #: on its store, and `_etcd.a/root` on the store `_etcd.a`, from feature level 5 on. Neither
-    #: needs a record. When a user with `root` gets another store, the role stays with the old one.
+    #: on its store, and `_etcd.a/root` on the store `_etcd.a`. Neither needs a record. When a user
+    #: with `root` gets another store, the role stays with the old one.
     roles: list[str]
-    #: Left out in a change: they stay as they are. Needs feature level 5.
+    #: Left out in a change: they stay as they are.
     common_names: CommonNames | None
 
 
@@ -910,8 +905,7 @@ class EtcdRole:
     permissions: list[EtcdPermission]
     #: Version of this record. Every change gives it a higher one.
     version: int
-    #: The store that has this role, and all its permissions. Needs feature level 5. Empty: the
-    #: stores of its permissions.
+    #: The store that has this role, and all its permissions. Empty: the stores of its permissions.
     keyspace: str
 
 
@@ -1255,8 +1249,7 @@ class ReadInfo:
     degraded: bool
     #: For scans: what reading this partition cost.
     scan: ScanCost | None
-    #: For a read with `ReadOptions.at`: the time of the rows. If it is 0, the node runs a release
-    #: that ignores the option.
+    #: For a read with `ReadOptions.at`: the time of the rows.
     at: int
     #: Whether transactions over several partitions had locked rows of this partition. They can
     #: still change other rows, with versions below the time in `session_token`.
@@ -1267,12 +1260,10 @@ class ReadInfo:
     #: turn.
     is_reserved: bool
     #: For `Get` with `lock_waiter`: the place in the queue. 0: the caller is in no queue, so it
-    #: should pause before it asks again. That happens if the queue is full, and with nodes before
-    #: release 0.5.
+    #: should pause before it asks again. That happens if the queue is full.
     waits_since: int
     #: For scans, counts and `BatchGet`: the whole answer shows a state that the keyspace had at one
     #: moment. False at weak levels, with `separate_moments`, and if one moment was impossible.
-    #: Nodes before release 0.8 never set it.
     one_moment: bool
     #: With `one_moment`: the time at which the rows were read, if they were too busy to be read in
     #: the present, or for `ReadOptions.snapshot`. Otherwise 0.
@@ -1337,16 +1328,15 @@ class Error:
 
     #: The gRPC status code.
     code: int
-    #: The nearest cause that release 0.1 knows, such as SESSION_EXPIRED for HISTORY_COMPACTED.
-    #: Programs should match `metadata["kind"]` instead. In a status: `ErrorInfo.reason`, with the
-    #: domain "meridian".
+    #: The nearest of a fixed set of causes, such as SESSION_EXPIRED for HISTORY_COMPACTED. Programs
+    #: should match `metadata["kind"]` instead. In a status: `ErrorInfo.reason`, with the domain
+    #: "meridian".
     reason: str
     #: An explanation for people: what was wrong, with the value and the limit, and what to do. Its
     #: text can change.
     message: str
     #: The facts of the message, for programs. `kind` is the exact cause, as docs/use/errors.md
-    #: names it. Nodes before release 0.4 leave it out if it equals `reason`. In a status:
-    #: `ErrorInfo.metadata`.
+    #: names it. In a status: `ErrorInfo.metadata`.
     metadata: dict[str, str]
     #: For writes: whether the write was applied.
     outcome: Outcome
