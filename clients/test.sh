@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Tests clients against real nodes: formatter, linter and type checker, installation outside the checkout, and the
-# conformance suite. Installs missing toolchains with micromamba.
+# conformance suite. Installs missing toolchains with micromamba, except Maven.
 #
 #   clients/test.sh [go] [typescript] [java] [python] [rust] [ARGUMENTS OF PYTEST]    without a language: all five
 #
@@ -21,8 +21,10 @@ done
 
 tools=$root/target/clients
 export PATH=$PATH:$tools/toolchains/bin
+# conda-forge has no Maven 3.10.
+[[ " ${languages[*]} " != *" java "* ]] || hash mvn 2>/dev/null || die "install Maven 3.10"
 missing=()
-for needed in go:go:go go:npm:nodejs typescript:npm:nodejs java:javac:openjdk=25 java:mvn:maven; do
+for needed in go:go:go go:npm:nodejs typescript:npm:nodejs java:javac:openjdk=25; do
   IFS=: read -r language command package <<<"$needed"
   [[ " ${languages[*]} " != *" $language "* ]] || hash "$command" 2>/dev/null || missing+=("$package")
 done

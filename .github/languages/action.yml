@@ -17,3 +17,16 @@ runs:
       with:
         distribution: temurin
         java-version: 25
+    # The library's pom requires Maven 3.10. The images and conda-forge have an older one, or none.
+    - shell: bash
+      env:
+        VERSION: 3.10.3
+        SHA256: b1700e1b386c37af31b844749c33b478b7074646af6bd7f399eede47538176a1
+      run: |
+        cd "$RUNNER_TEMP"
+        archive=apache-maven-$VERSION-bin.tar.gz
+        curl --fail --silent --show-error --retry 3 --remote-name \
+          "https://repo.maven.apache.org/maven2/org/apache/maven/apache-maven/$VERSION/$archive"
+        sha256sum --check <<<"$SHA256  $archive"
+        tar -xzf "$archive"
+        echo "$PWD/apache-maven-$VERSION/bin" >>"$GITHUB_PATH"

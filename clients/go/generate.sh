@@ -8,7 +8,7 @@ module=$(go list -m)
 
 GOBIN=$tools go install google.golang.org/protobuf/cmd/protoc-gen-go@v1.36.12
 GOBIN=$tools go install google.golang.org/grpc/cmd/protoc-gen-go-grpc@v1.6.2
-GOBIN=$tools go install github.com/planetscale/vtprotobuf/cmd/protoc-gen-go-vtproto@v0.6.1
+GOBIN=$tools go install github.com/planetscale/vtprotobuf/cmd/protoc-gen-go-vtproto@v0.6.2
 npm install --silent --prefix "$tools" --no-audit --no-fund @bufbuild/buf@1.76.0
 
 # Runs a plugin with further options. The other arguments tell buf the files.

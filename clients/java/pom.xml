@@ -10,8 +10,9 @@
   <properties>
     <maven.compiler.release>25</maven.compiler.release>
     <project.build.sourceEncoding>UTF-8</project.build.sourceEncoding>
+    <!-- The latest release that is complete: of 1.87.0, Maven Central has grpc-netty-shaded, but not grpc-core or grpc-stub. -->
     <grpc.version>1.86.0</grpc.version>
-    <!-- The release that gRPC depends on. The generated code also runs with all later ones. -->
+    <!-- The release that gRPC depends on. Its generated code runs with all later ones, but code of 4.x fails with this one. -->
     <protobuf.version>3.25.9</protobuf.version>
   </properties>
 
@@ -24,6 +25,17 @@
 
   <build>
     <plugins>
+      <plugin>
+        <artifactId>maven-enforcer-plugin</artifactId>
+        <version>3.8.0</version>
+        <configuration>
+          <rules>
+            <requireJavaVersion><version>25</version></requireJavaVersion>
+            <requireMavenVersion><version>3.10</version></requireMavenVersion>
+          </rules>
+        </configuration>
+        <executions><execution><goals><goal>enforce</goal></goals></execution></executions>
+      </plugin>
       <plugin>
         <groupId>io.github.ascopes</groupId>
         <artifactId>protobuf-maven-plugin</artifactId>

@@ -48,7 +48,7 @@ start_cluster() {
 
 try_jetcd() {
   "$BIN" user add jetcd --etcd-store jetcd --write _etcd.jetcd --save jetcd.token >/dev/null
-  mvn --quiet --batch-mode --file "$PROGRAMS/pom.xml" dependency:build-classpath "-Dmdep.outputFile=$DIR/classpath"
+  mvn --quiet --batch-mode --file "$PROGRAMS/pom.xml" validate dependency:build-classpath "-Dmdep.outputFile=$DIR/classpath"
   javac -Xlint:all -Werror -cp "$(<classpath)" -d classes "$PROGRAMS/Jetcd.java"
   java -cp "classes:$(<classpath)" Jetcd certs/node/ca.crt jetcd jetcd.token "${URLS[@]}"
 }

@@ -193,7 +193,7 @@ check_image() {
 }
 
 check_jar() {
-  mvn --batch-mode --quiet --file "$(package '.*.pom')" org.apache.maven.plugins:maven-dependency-plugin:3.8.1:build-classpath \
+  mvn --batch-mode --quiet --file "$(package '.*.pom')" org.apache.maven.plugins:maven-dependency-plugin:3.11.0:build-classpath \
     -Dmdep.outputFile="$PWD/libraries"
   cat >Shop.java <<'END'
 class Shop {

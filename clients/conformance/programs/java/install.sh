@@ -15,7 +15,7 @@ cp "$root/benches/clients/Rates.java" "$root"/examples/*/*.java user/src/main/ja
 awk '/^```/ { if (name) printf "%s", text >("user/src/main/java/" name ".java"); name = text = ""; next }
   { text = text $0 "\n" }
   /^public (class|record) / { name = $3; sub(/[<(].*/, "", name) }' "$root/docs/use/java.md"
-maven --file user spotless:check dependency:build-classpath compiler:compile jar:jar shade:shade \
+maven --file user validate spotless:check dependency:build-classpath compiler:compile jar:jar shade:shade \
   -Dmdep.outputFile="$PWD/classpath" -DcreateDependencyReducedPom=false
 libraries=$(cat classpath)
 classes=$PWD/user/target/classes:$libraries

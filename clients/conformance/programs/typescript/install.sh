@@ -34,9 +34,9 @@ PATH=$client/node_modules/.bin:$PATH
 prettier --check --log-level warn --print-width 120 --single-quote ./*.ts ./*.cts
 eslint --config "$client/eslint.config.mjs" --max-warnings 0 ./*.ts ./*.cts
 tsc
-# Programs with older settings must still compile.
+# Programs with older settings must still compile, with the last TypeScript that has them.
 for modules in commonjs:node10 node16:node16 preserve:bundler; do
-  tsc --ignoreConfig --ignoreDeprecations 6.0 --noEmit --strict --skipLibCheck --esModuleInterop \
+  tsc6 --ignoreConfig --ignoreDeprecations 6.0 --noEmit --strict --skipLibCheck --esModuleInterop \
     --target es2022 --lib es2023,esnext.disposable --types node \
     --typeRoots "$client/node_modules/@types" --module "${modules%:*}" --moduleResolution "${modules#*:}" required.cts
 done
