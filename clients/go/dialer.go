@@ -105,7 +105,7 @@ func race(addresses []string, open func(string) (*link, *Error)) (best *link, er
 			switch {
 			case r.link == nil:
 				// A refusal says more than silence.
-				if err == nil || !r.err.isBrief() || err.isBrief() && r.err.Kind == ErrClusterMismatch {
+				if err == nil || !r.err.isBrief() || err.isBrief() && (r.err.Kind == ErrClusterMismatch || r.err.isBehind()) {
 					err = r.err
 				}
 			case r.link.greeting.Trouble == "":

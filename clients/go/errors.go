@@ -113,10 +113,15 @@ func (e *Error) isOfFailover() bool {
 	return slices.Contains(kindsOfFailover, e.Kind) && e.RetryAfter <= 50*time.Millisecond
 }
 
+// isBehind reports whether a greeting has named too low a feature level. Calls retry, because the node's map may be
+// stale, or the cluster may be about to raise its level.
+func (e *Error) isBehind() bool { return e.Kind == ErrVersionMismatch && e.RetryAfter > 0 }
+
 // isBrief reports whether the error usually passes within the time of a call. A full disk does not.
 func (e *Error) isBrief() bool {
 	isOfTokenFunc := e.Kind == ErrUnauthenticated && e.isLocal
-	return e.blamesNode() || e.Kind == ErrOverloaded || e.Kind == ErrRateLimited || e.Kind == "ROW_LOCKED" || isOfTokenFunc
+	isBusy := e.Kind == ErrOverloaded || e.Kind == ErrRateLimited || e.Kind == "ROW_LOCKED"
+	return e.blamesNode() || e.isBehind() || isBusy || isOfTokenFunc
 }
 
 // with returns a copy, because many calls share the error of a connection.
@@ -172,7 +177,7 @@ func errorOfStatus(address string, err error) *Error {
 			e.Kind = "BATCH_TOO_LARGE"
 		}
 	case codes.Unimplemented:
-		e.Kind, e.Message = ErrVersionMismatch, address+" is no node of Meridian 0.4 or newer"
+		e.Kind, e.Message = ErrVersionMismatch, address+" lacks a method of Meridian's API: check the address and any proxy, or upgrade the node"
 	}
 	for _, detail := range s.Details() {
 		switch detail := detail.(type) {

@@ -20,8 +20,6 @@ const (
 	// A link is silent when it has expected a byte in vain for this long, and for three round trips.
 	silenceMin   = 1500 * time.Millisecond
 	roundTripMax = 2 * time.Second
-	// A node of release 0.4 sends no heartbeats while it receives, so uploads get time for this rate.
-	uploadBytesPerSecond, uploadMax = 64 << 10, time.Minute
 	// A link other than the home link is closed when it has not been used for this long.
 	unusedMax = time.Minute
 )
@@ -34,9 +32,8 @@ type health struct {
 	received, lastID uint64
 	// The time for which the link has expected a byte in vain.
 	silence time.Duration
-	// The age of the oldest attempt, and the size of those that were sent.
-	oldest    time.Duration
-	sentBytes int
+	// The age of the oldest attempt.
+	oldest time.Duration
 	// Whether the link is in use or expects a byte.
 	isBusy bool
 }
@@ -101,15 +98,11 @@ func (l *link) sweep(h *health, now time.Time) bool {
 	}
 	h.sweptAt = now
 	h.oldest = 0
-	h.sentBytes = 0
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	for _, a := range l.pending {
 		a.age += tick
 		h.oldest = max(h.oldest, a.age)
-		if a.id <= l.sentID {
-			h.sentBytes += len(a.body)
-		}
 		if now.After(a.deadline) {
 			l.expire(a)
 		}
@@ -144,11 +137,7 @@ func (l *link) sweep(h *health, now time.Time) bool {
 
 // judge leaves a node that is silent.
 func (l *link) judge(h *health) {
-	limit := silenceMin + l.roundTrips()
-	if l.greeting.FeatureLevel == 0 {
-		limit += min(time.Duration(h.sentBytes)*time.Second/uploadBytesPerSecond, uploadMax)
-	}
-	isSilent := h.silence >= limit
+	isSilent := h.silence >= silenceMin+l.roundTrips()
 	if wasSilent := l.isSilent.Swap(isSilent); isSilent && !wasSilent {
 		message := l.address + " has sent nothing for " + h.silence.Round(time.Millisecond).String()
 		l.nodes.settings.report(Silent, l.address, &Error{Kind: ErrUnreachable, Message: message})
@@ -168,13 +157,12 @@ func (l *link) isPingDue(h *health, now time.Time) bool {
 	return now.Sub(h.pingedAt) >= every
 }
 
-// listEndpoints returns the method of a ping. It notes the round trip and the feature level.
+// listEndpoints returns the method of a ping. It notes the round trip.
 func (l *link) listEndpoints(reply **pb.ListEndpointsReply) method {
 	return func(ctx context.Context, conn *grpc.ClientConn) (err error) {
 		began := time.Now()
 		if *reply, err = pb.NewTopologyClient(conn).ListEndpoints(ctx, &pb.ListEndpointsRequest{}); err == nil {
 			l.roundTrip.Store(min(l.roundTrip.Load(), int64(time.Since(began))))
-			l.featureLevel.Store((*reply).FeatureLevel)
 		}
 		return err
 	}

@@ -5,10 +5,12 @@ import (
 	"fmt"
 	"regexp"
 	"sync/atomic"
-	"time"
 
 	pb "github.com/meridian-kv/meridian/clients/go/meridianv1"
 )
+
+// The lowest feature level of a cluster that this library can use. Below it, nodes would ignore parts of requests.
+const levelMin = 8
 
 var clusterIDForm = regexp.MustCompile(`^[[:graph:]]{1,128}$`)
 
@@ -27,44 +29,31 @@ func (i *identity) GetRequestMetadata(context.Context, ...string) (map[string]st
 
 func (i *identity) RequireTransportSecurity() bool { return false }
 
-// check fails unless the node of a new link belongs to the cluster.
-func (i *identity) check(l *link, patience time.Duration) *Error {
-	theirs, err := clusterOf(l, patience)
-	if err != nil {
-		return errorOfStatus(l.address, err)
+// check fails unless a greeting names the cluster, and a feature level that this library can use.
+func (i *identity) check(address string, greeting *pb.ListEndpointsReply) *Error {
+	if level := greeting.FeatureLevel; level < levelMin {
+		const advice = "upgrade all nodes, then run `meridian cluster upgrade`"
+		message := fmt.Sprintf("%s has feature level %d, and this library needs %d: %s", address, level, levelMin, advice)
+		return &Error{Kind: ErrVersionMismatch, Message: message, RetryAfter: pauseMax}
 	}
+
+	theirs := greeting.ClusterId
 	i.id.CompareAndSwap(nil, &theirs)
 	if ours := *i.id.Load(); ours != theirs {
-		message := fmt.Sprintf("%s belongs to cluster %s, not to %s", l.address, theirs, ours)
+		message := fmt.Sprintf("%s belongs to cluster %s, not to %s", address, theirs, ours)
 		return &Error{Kind: ErrClusterMismatch, Message: message}
 	}
 	return nil
 }
 
-// checkOwner fails if a keyspace, a lease or a lock comes from a client of another cluster. A cluster whose nodes have
-// named no id counts as the same.
+// checkOwner fails if a keyspace, a lease or a lock comes from a client of another cluster.
 func (c *Client) checkOwner(what string, owner *Client) *Error {
 	if owner == nil || owner == c {
 		return nil
 	}
 	ours, theirs := c.ClusterID(), owner.ClusterID()
-	if ours == theirs || ours == "" || theirs == "" {
+	if ours == theirs {
 		return nil
 	}
 	return &Error{Kind: ErrClusterMismatch, Message: fmt.Sprintf("the %s belongs to cluster %s, not to %s", what, theirs, ours)}
-}
-
-func clusterOf(l *link, patience time.Duration) (string, error) {
-	if id := l.greeting.ClusterId; id != "" {
-		return id, nil
-	}
-	// A node of release 0.4 names its cluster only in the map.
-	ctx, cancel := context.WithTimeout(l.ctx, patience)
-	defer cancel()
-	updates, err := pb.NewTopologyClient(l.conn).Watch(ctx, &pb.WatchRequest{Parts: true})
-	if err != nil {
-		return "", err
-	}
-	first, err := updates.Recv()
-	return first.GetClusterId(), err
 }

@@ -15,7 +15,7 @@ import (
 )
 
 const (
-	// The largest answer is a batch of gets. Only a node of release 0.4 sends more: all changes of one version.
+	// The largest answer is a batch of gets.
 	answerBytesMax = 64 << 20
 	// A stream receives this much in one round trip: 120 MB/s at 70 ms. Without fixed windows, gRPC measures the link
 	// with a PING frame after nearly each message, which costs both sides CPU time.
@@ -42,9 +42,7 @@ type link struct {
 	// The bytes that have arrived on the connection.
 	received atomic.Uint64
 	// The lowest time of a ping, in nanoseconds.
-	roundTrip atomic.Int64
-	// As the latest ping has reported it.
-	featureLevel         atomic.Uint32
+	roundTrip            atomic.Int64
 	streams              atomic.Int32
 	wantsPing, isPinging atomic.Bool
 	isSilent             atomic.Bool
@@ -132,7 +130,7 @@ func (l *link) greet(patience time.Duration) (err *Error) {
 		return err
 	}
 	l.dialTook = time.Since(began)
-	return l.nodes.settings.cluster.check(l, patience)
+	return l.nodes.settings.cluster.check(l.address, l.greeting)
 }
 
 // start makes the link carry calls.

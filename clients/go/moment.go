@@ -18,11 +18,6 @@ const (
 	rereadBytesMax = 1 << 10
 	// The time for a snapshot, if the transaction has four times as much left.
 	snapshotMax = 2 * time.Second
-	// Below this feature level, a later write can still get a version before the time of a snapshot.
-	levelOfSnapshots = 3
-	// A node of release 0.4 states the epoch of its map, which learns of a merge later than the rows do. Only this
-	// feature level excludes such nodes. Below it, no version proves a read.
-	levelOfEpochs = 5
 )
 
 // moment makes sure that all reads of a run hold at one moment. It compares no clocks of different partitions.
@@ -32,8 +27,6 @@ const (
 // since before that moment. It is *proved*, and needs no verify. If verifies cost too much or keep failing, the run is
 // *pinned*: it reads a snapshot.
 type moment struct {
-	// The feature level before the first read. Nodes of release 0.4 name none: 0.
-	level uint32
 	// The latest partition times of the reads before the last verify, and of all reads.
 	proved, seen map[partition]uint64
 	// Whether a result since the last verify is not proved.
@@ -44,15 +37,13 @@ type moment struct {
 	checks int
 	// The time of the snapshot, or 0.
 	pinnedAt uint64
-	// Whether a scan of the snapshot has brought no checks. A node of release 0.4 makes none for the past.
-	lacksChecks bool
 }
 
 // partition includes the epoch of the bounds, because a merge brings rows of another clock.
 type partition struct{ id, bounds uint64 }
 
-func newMoment(level uint32) moment {
-	return moment{level: level, proved: map[partition]uint64{}, seen: map[partition]uint64{}}
+func newMoment() moment {
+	return moment{proved: map[partition]uint64{}, seen: map[partition]uint64{}}
 }
 
 // note takes a result that has not changed since the partition time `since`.
@@ -61,7 +52,7 @@ func (m *moment) note(info *pb.ReadInfo, since uint64) {
 		return
 	}
 	at := partition{info.GetPartition(), info.GetEpoch().GetBounds()}
-	if m.level < levelOfEpochs || since == 0 || since > m.proved[at] {
+	if since == 0 || since > m.proved[at] {
 		m.isInDoubt = true
 	}
 	// A transaction that holds locks can still write rows with versions below this time.
@@ -111,8 +102,7 @@ func (t *Txn) settle() {
 // pin takes a snapshot of all keyspaces that the transaction has read, and reports whether it got one. The earlier
 // reads belong to the snapshot if they still hold afterwards.
 func (t *Txn) pin() bool {
-	isLevelTooLow := t.moment.level != 0 && t.moment.level < levelOfSnapshots
-	if isLevelTooLow || t.shared.cannotPin || t.shared.lostVerifies < t.shared.retryPinAt {
+	if t.shared.lostVerifies < t.shared.retryPinAt {
 		return false
 	}
 	c := t.shared.within(min(time.Until(t.shared.deadline)/4, snapshotMax))
@@ -133,9 +123,6 @@ func (t *Txn) pin() bool {
 
 // verify reports whether all reads hold at one moment. If not, it fails the run.
 func (t *Txn) verify(sinceRead bool) bool {
-	if !t.canCheck() {
-		return false
-	}
 	t.moment.checks += len(t.rows) + len(t.ranges)
 	request := t.checks(nil, sinceRead)
 	if !sinceRead {
@@ -176,7 +163,7 @@ func (t *Txn) sendVerify(request *pb.TransactRequest) (*pb.TransactReply, *Error
 // leaveOutLastGet saves a check, which often saves a partition. The other reads held before that get. If they still hold,
 // they held at its moment, too. That is not true of an absent row, which may have existed in between.
 func (m *moment) leaveOutLastGet(verify *pb.TransactRequest) {
-	if m.lastGet == nil || m.level < levelOfEpochs {
+	if m.lastGet == nil {
 		return
 	}
 	isLast := func(check *pb.RowCheck) bool {
@@ -187,15 +174,6 @@ func (m *moment) leaveOutLastGet(verify *pb.TransactRequest) {
 	if !slices.ContainsFunc(verify.Checks, isAbsentRow) && !slices.ContainsFunc(verify.Ranges, lacksTime) {
 		verify.Checks = slices.DeleteFunc(verify.Checks, isLast)
 	}
-}
-
-// canCheck reports whether the run has checks for all its reads. If not, it ends the run, and later ones are not pinned.
-func (t *Txn) canCheck() bool {
-	if t.moment.lacksChecks {
-		t.shared.cannotPin = true
-		t.lose()
-	}
-	return !t.moment.lacksChecks
 }
 
 // lose ends the run with a conflict.

@@ -59,14 +59,6 @@ func (n *nodes) see(version uint64) {
 	}
 }
 
-// featureLevel returns the level that the home node has last named, or 0. That of the cluster may be higher already.
-func (n *nodes) featureLevel() uint32 {
-	if l := n.current.Load(); l != nil {
-		return l.featureLevel.Load()
-	}
-	return 0
-}
-
 // home returns the home link. If there is none, it waits for a search.
 func (n *nodes) home(c *call) (*link, *Error) {
 	if l := n.current.Load(); l.isUsable() {

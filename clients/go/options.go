@@ -86,8 +86,13 @@ func CAFile(path string) Option {
 
 // CA is as [CAFile], with the content of the file.
 func CA(pem []byte) Option {
-	text := ascii(pem)
-	return authoritiesFrom(true, func() (*x509.CertPool, *Error) { return certificates("ca", "the text of the CA", text) })
+	text, err := decodeText("ca", pem)
+	return authoritiesFrom(true, func() (*x509.CertPool, *Error) {
+		if err != nil {
+			return nil, err
+		}
+		return certificates("ca", "the text of the CA", text)
+	})
 }
 
 // TLSName is the name that the certificates of nodes must have. The default is "node.meridian".

@@ -99,15 +99,15 @@ func (r Range) Limit(rows int) Range {
 }
 
 // Offset makes a scan, or the first page, skip this number of rows in its order. The nodes do not read them, except in a
-// hashed keyspace, where the most is 10,000. It needs feature level 6, and excludes [Range.Delimiter].
+// hashed keyspace, where the most is 10,000. It excludes [Range.Delimiter].
 func (r Range) Offset(rows int) Range { r.offset = rows; return r }
 
 // Delimiter makes scans and pages return only the first row of each group, in their order. Keys that agree up to the first
 // delimiter after the [Prefix] are a group. With [Range.KeysOnly], a key ends after that delimiter, as the name of a folder.
-// An empty delimiter makes no groups. It needs feature level 6.
+// An empty delimiter makes no groups.
 func (r Range) Delimiter(delimiter string) Range { r.delimiter = delimiter; return r }
 
-// keyRange intersects the prefix with the bounds, because nodes before release 0.6 take only one of them. Inverted bounds
+// keyRange intersects the prefix with the bounds, because routing and transactions compare keys with bounds. Inverted bounds
 // stay, so that the node refuses them.
 func (r Range) keyRange() *pb.KeyRange {
 	if r.prefix == "" || isInverted(r.bounds) {

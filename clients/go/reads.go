@@ -162,14 +162,6 @@ func (r *reading) needsOneAnswer() bool {
 
 func (r *reading) needsSnapshot() bool { return r.options.Snapshot && r.options.At == 0 }
 
-// checkSnapshot refuses the answer of a node that has ignored [Snapshot].
-func (r *reading) checkSnapshot(infos ...*pb.ReadInfo) *Error {
-	if r.needsSnapshot() && len(infos) > 0 && !infos[0].GetOneMoment() {
-		return &Error{Kind: ErrVersionMismatch, Message: "a read with a snapshot needs nodes of release 0.8 or later"}
-	}
-	return nil
-}
-
 func (r *reading) observe(infos ...*pb.ReadInfo) {
 	for _, info := range infos {
 		if r.isPieced && r.options.At == 0 && !r.options.Snapshot {
@@ -322,9 +314,6 @@ func (k Keyspace) getMany(c call, keys []string, r *reading) ([]*pb.GetReply, *E
 				// It did not fit into the answer.
 				missing = append(missing, asked[at])
 				continue
-			}
-			if err := r.checkSnapshot(item.Read); err != nil {
-				return nil, err
 			}
 			if at == 0 {
 				way.confirmRead(nil, item.Read)

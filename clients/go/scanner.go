@@ -97,9 +97,6 @@ func (s *scanner) nextPage(c call) *Error {
 	if err != nil {
 		return err
 	}
-	if err := s.checkSnapshot(s.page.reads...); err != nil {
-		return err
-	}
 
 	rest, err := s.unanswered()
 	if err != nil {

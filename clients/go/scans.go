@@ -8,20 +8,8 @@ import (
 	pb "github.com/meridian-kv/meridian/clients/go/meridianv1"
 )
 
-const (
-	// The most rows in one answer.
-	pageRowsMax = 10_000
-	// The feature level from which a scan can have an offset or a delimiter.
-	offsetLevel = 6
-)
-
-// checkScan also refuses options that an old node would ignore.
-func (c *call) checkScan(keys Range) *Error {
-	if err := keys.check(c.client, forScan); err != nil || keys.offset == 0 && keys.delimiter == "" {
-		return err
-	}
-	return c.requireLevel(offsetLevel, "a scan with an offset or a delimiter")
-}
+// The most rows in one answer.
+const pageRowsMax = 10_000
 
 // Scan returns the rows of a range in the order of their keys. It fetches them in pages. At a strong level, each page
 // shows one moment, and with [Snapshot] all show the same one. A long scan reads up to 8 MiB ahead. It ends after an error.
@@ -38,7 +26,7 @@ func (k Keyspace) Scan(ctx context.Context, keys Range, options ...ReadOption) i
 
 // scan passes rows to a function until that returns false.
 func (k Keyspace) scan(c call, keys Range, options []ReadOption, take func(Row) bool) *Error {
-	if err := c.checkScan(keys); err != nil {
+	if err := keys.check(c.client, forScan); err != nil {
 		return err
 	}
 	s := k.newScanner(keys, options)
@@ -76,7 +64,7 @@ func (k Keyspace) Page(ctx context.Context, keys Range, size int, cursor string,
 
 func (k Keyspace) page(c call, keys Range, size int, cursor string, options []ReadOption) (Page, *Error) {
 	token, wrong := hex.DecodeString(cursor)
-	if err := c.checkScan(keys); err != nil {
+	if err := keys.check(c.client, forScan); err != nil {
 		return Page{}, err
 	} else if size < 1 {
 		return Page{}, invalid("size", "a page has at least one row")
@@ -132,9 +120,6 @@ func (k Keyspace) count(c call, keys *pb.KeyRange, r *reading) (uint64, *Error) 
 		err = r.send(c, way, request, into(reply))
 	}
 	way.confirmRead(err, reply.GetCount().GetReads()...)
-	if err == nil {
-		err = r.checkSnapshot(reply.GetCount().GetReads()...)
-	}
 	if err != nil {
 		return 0, err
 	}

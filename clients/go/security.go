@@ -12,6 +12,8 @@ import (
 	"slices"
 	"strings"
 
+	"golang.org/x/text/encoding/unicode"
+	"golang.org/x/text/transform"
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/credentials/insecure"
 )
@@ -19,7 +21,7 @@ import (
 // The limit for a file with a token or with certificates. A wrong path must not fill the memory.
 const fileBytesMax = 16 << 20
 
-// readText reads a file of ASCII text.
+// readText reads a file with a token or with certificates.
 func readText(field, path string) (string, *Error) {
 	file, err := os.Open(path)
 	if err != nil {
@@ -33,12 +35,16 @@ func readText(field, path string) (string, *Error) {
 	if len(text) > fileBytesMax {
 		return "", invalid(field, fmt.Sprintf("%s is larger than %d MiB", path, fileBytesMax>>20))
 	}
-	return ascii(text), nil
+	return decodeText(field, text)
 }
 
-// ascii drops the bytes that an editor adds when it saves ASCII text with a byte order mark, or as UTF-16.
-func ascii(text []byte) string {
-	return string(slices.DeleteFunc(slices.Clone(text), func(b byte) bool { return b == 0 || b > 0x7f }))
+// decodeText reads UTF-8, or UTF-16 with a byte-order mark. Invalid bytes become U+FFFD, which no token or certificate has.
+func decodeText(field string, encoded []byte) (string, *Error) {
+	text, _, err := transform.Bytes(unicode.BOMOverride(unicode.UTF8.NewDecoder()), encoded)
+	if err != nil {
+		return "", invalid(field, err.Error())
+	}
+	return string(text), nil
 }
 
 // secure returns the credentials for a new connection with this token.
@@ -70,7 +76,7 @@ func (s *settings) secure(address, token string) (credentials.TransportCredentia
 func certificates(field, origin, text string) (*x509.CertPool, *Error) {
 	pool := x509.NewCertPool()
 	if !pool.AppendCertsFromPEM([]byte(strings.TrimSpace(text))) {
-		return nil, invalid(field, origin+" has no certificate in PEM format")
+		return nil, invalid(field, origin+" has no certificate in PEM format; save it as UTF-8")
 	}
 	return pool, nil
 }

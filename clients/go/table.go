@@ -26,7 +26,7 @@ type part struct {
 	led *pb.LeaderRange
 	// Empty if no leader is known.
 	leader string
-	// A node of release 0.5 names only members that lead some partition.
+	// Some are missing if a replica has moved between the two requests of the fetch.
 	members []string
 	ranking atomic.Pointer[ranking]
 }

@@ -53,7 +53,7 @@ func (t *tokenSource) run(ctx context.Context, read *tokenRead) {
 	read.token, read.err = t.fetch(ctx)
 	read.token = strings.TrimSpace(read.token)
 	if read.err == nil && !tokenForm.MatchString(read.token) {
-		read.err = invalid("token", "this is no token: it must have the form mrd1.ID.SECRET.PIN")
+		read.err = invalid("token", "this is no token: it must have the form mrd1.ID.SECRET.PIN; save a file as UTF-8")
 	}
 	t.mu.Lock()
 	defer t.mu.Unlock()

@@ -38,8 +38,6 @@ type transaction struct {
 	hasWritten   bool
 	// No snapshot is tried until a verify has ended this many runs.
 	retryPinAt int
-	// Whether a snapshot was of no use.
-	cannotPin bool
 	// The last row or range that has changed, for people.
 	changed string
 	// The owner of all its reservations, or 0. The leaders give a longer turn to an owner that comes back.
@@ -142,7 +140,7 @@ func (s *transaction) runAll(body func(*Txn) error) error {
 	var hot []place
 	for run := 1; ; run++ {
 		began := time.Now()
-		t := &Txn{shared: s, moment: newMoment(s.client.nodes.featureLevel()), rows: map[place]readRow{}, writes: map[place]Write{}}
+		t := &Txn{shared: s, moment: newMoment(), rows: map[place]readRow{}, writes: map[place]Write{}}
 		if err := t.run(hot, body); err != nil && !t.isConflict {
 			return err
 		}
@@ -264,7 +262,7 @@ func (t *Txn) send(request *pb.TransactRequest) (*pb.TransactReply, *Error) {
 func (t *Txn) commit(yields bool) *Error {
 	if t.err != nil {
 		return t.err
-	} else if len(t.writes) == 0 && len(t.required) == 0 || !t.canCheck() {
+	} else if len(t.writes) == 0 && len(t.required) == 0 {
 		return nil
 	}
 	slices.SortFunc(t.places, comparePlaces)
@@ -276,7 +274,7 @@ func (t *Txn) commit(yields bool) *Error {
 	request := t.checks(t.required, false)
 	for _, at := range t.places {
 		w := t.writes[at]
-		if err := w.check(&t.shared.call); err != nil {
+		if err := w.check(t.shared.client); err != nil {
 			return err
 		}
 		position := len(request.Writes)
@@ -440,13 +438,7 @@ func (t *Txn) fetchRange(k Keyspace, keys Range, spare int, rows map[string]Row)
 		return true
 	}
 	for s.hasMore {
-		err := s.nextPage(t.shared.call)
-		if err != nil && err.Field == "with_checks" {
-			t.moment.lacksChecks = true
-			scan.WithChecks = false
-			err = s.nextPage(t.shared.call)
-		}
-		if err != nil {
+		if err := s.nextPage(t.shared.call); err != nil {
 			return err
 		}
 		for _, check := range s.page.checks {

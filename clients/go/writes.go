@@ -2,7 +2,6 @@ package meridian
 
 import (
 	"context"
-	"fmt"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -10,12 +9,8 @@ import (
 	pb "github.com/meridian-kv/meridian/clients/go/meridianv1"
 )
 
-const (
-	// Older nodes ignore the TTL of an increment.
-	incrementTTLLevel = 5
-	// WriteEach has this many writes under way.
-	writesAtOnce = 1000
-)
+// WriteEach has this many writes under way.
+const writesAtOnce = 1000
 
 // Write is a change of one row, for [Keyspace.Batch]. Make it with [Put], [Delete] or [Increment].
 type Write struct {
@@ -85,7 +80,7 @@ func IfValue(value []byte) WriteOption {
 func ReturnPrevious() WriteOption { return writeOption(func(w *Write) { w.previous = true }) }
 
 // TTL makes the row expire after this time, unless it is written again. An increment sets it only if the row does not
-// expire yet, so the first increment of a counter starts its time. That needs feature level 5.
+// expire yet, so the first increment of a counter starts its time.
 func TTL(ttl time.Duration) WriteOption {
 	return writeOption(func(w *Write) {
 		if w.ttlMs = millis(ttl); w.ttlMs == 0 {
@@ -171,35 +166,16 @@ func (w *Write) item() *pb.BatchItem {
 	return &pb.BatchItem{Op: &pb.BatchItem_Increment{Increment: w.increment("", nil)}}
 }
 
-// check refuses a write that is wrong, or that the cluster would apply without its TTL.
-func (w *Write) check(c *call) *Error {
+// check refuses a write that is wrong, or whose lease belongs to another cluster.
+func (w *Write) check(c *Client) *Error {
 	err := w.err
 	if err == nil && w.leaseOwner != nil {
-		err = c.client.checkOwner("lease", w.leaseOwner)
-	}
-	if err == nil && w.ttlMs != 0 && w.isIncrement() {
-		err = c.requireLevel(incrementTTLLevel, "an increment with a TTL")
+		err = c.checkOwner("lease", w.leaseOwner)
 	}
 	if err != nil {
 		return err.with(NotApplied)
 	}
 	return nil
-}
-
-// requireLevel fails unless the cluster has a feature level. It asks again if the latest ping has named a lower one.
-func (c *call) requireLevel(level uint32, feature string) *Error {
-	ping := call{client: c.client, ctx: c.ctx, deadline: c.deadline}
-	return ping.retry(func(l *link) *Error {
-		if l.featureLevel.Load() >= level {
-			return nil
-		}
-		var reply *pb.ListEndpointsReply
-		if err := ping.invoke(l, attemptMax, l.listEndpoints(&reply)); err != nil || reply.FeatureLevel >= level {
-			return err
-		}
-		message := fmt.Sprintf("%s needs feature level %d: upgrade all nodes, then run `meridian cluster upgrade`", feature, level)
-		return &Error{Kind: ErrVersionMismatch, Message: message}
-	})
 }
 
 // sessionsFor keeps writes that return previous rows apart. A partition remembers 2 MiB of the answers of a session, so
@@ -270,7 +246,7 @@ func (m *writer) release() {
 }
 
 func (k Keyspace) write(c call, w *Write) (Written, *Error) {
-	if err := w.check(&c); err != nil {
+	if err := w.check(c.client); err != nil {
 		return Written{}, err
 	}
 	m := writers.Get().(*writer)
@@ -344,7 +320,7 @@ func (k Keyspace) Batch(ctx context.Context, writes ...Write) ([]Written, error)
 	batch := &pb.BatchRequest{Keyspace: k.name}
 	returnsPrevious := false
 	for _, w := range writes {
-		if err := w.check(&c); err != nil {
+		if err := w.check(c.client); err != nil {
 			return nil, c.end(err)
 		}
 		batch.Items = append(batch.Items, w.item())

@@ -56,6 +56,28 @@ def test_only_the_right_ca_is_trusted(encrypted, running):
         assert all(isinstance(error.exception(60), Failure) for error in errors), wrong
 
 
+@pytest.mark.parametrize("field", ["tokenFile", "caFile"])
+def test_a_file_is_decoded_or_refused_with_advice(field, encrypted, thin):
+    """Of the three languages, only Go has a decoder that finds UTF-16 by its mark."""
+    files = {"tokenFile": add_user(encrypted, field.lower()), "caFile": str(encrypted.folder / "certs/node/ca.crt")}
+    text = Path(files[field]).read_text()
+    saved = encrypted.folder / f"encoded-{field}"
+    fields = {**files, field: str(saved), "addresses": encrypted.addresses}
+    # Dropping the bytes that are not ASCII would repair the last one.
+    contents = {"marked": text.encode("utf-16"), "unmarked": text.encode("utf-16-le")}
+    contents["damaged"] = text[:7].encode() + b"\xff" + text[7:].encode()
+
+    for name, content in contents.items():
+        saved.write_bytes(content)
+        for program in thin:
+            if (name, program.language) == ("marked", "go"):
+                program("connect", **fields)
+                assert program("put", keyspace="default", key="own", value="")["applied"]
+                continue
+            error = program.fails("connect", **fields)
+            assert error.kind == "INVALID_FIELD" and "as UTF-8" in error.message, (name, error)
+
+
 def test_a_ca_can_come_from_memory(encrypted, running):
     """The token names another CA, so only the text can make the client trust the nodes."""
     token = Path(add_user(encrypted, "embedded"))

@@ -89,7 +89,7 @@ def test_a_try_takes_only_a_free_lock(programs):
 
 
 class Line:
-    """The waiters for a lock. At first, a client of release 0.4 holds it."""
+    """The waiters for a lock. At first, a plain put holds it."""
 
     def __init__(self, cluster, programs):
         self.keyspace = cluster.keyspace()
@@ -100,10 +100,10 @@ class Line:
         self.wait_for_waiters()
         with cluster.plain() as stub:
             self._lease = stub.Lease(kv.LeaseRequest(ttl_ms=HOUR_MS), timeout=PATIENCE).id
-        assert self._take_as_before()
+        assert self._take_without_queue()
 
-    def _take_as_before(self):
-        """A client of release 0.4 knows no queue."""
+    def _take_without_queue(self):
+        """A program that uses gRPC directly need not join the queue."""
         request = kv.PutRequest(keyspace=self.keyspace, key=b"lock", condition={"absent": True}, lease=self._lease)
         with self._cluster.plain() as stub:
             return stub.Put(request, timeout=PATIENCE).applied
@@ -128,7 +128,7 @@ class Line:
             [request] = wait(self.waiters, PATIENCE, FIRST_COMPLETED).done
             result(request)
             program, name = self.waiters.pop(request)
-            assert not self._take_as_before()
+            assert not self._take_without_queue()
             assert not any(other.done() for other in self.waiters)
             program("unlock", name=name)
             served.append(request)

@@ -9,13 +9,13 @@ import grpc
 from runner.api import kv
 from runner.cluster import eventually
 from runner.fixtures import connect
-from runner.old_node import OldNode
+from runner.relay import MockNode
 
 #: The pause that real nodes ask for.
 RETRY_AFTER_MS = 50
 
 
-class LeaderlessNode(OldNode):
+class LeaderlessNode(MockNode):
     """Refuses each request at once. `requests` has their times of arrival."""
 
     def service(self, call):

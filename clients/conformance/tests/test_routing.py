@@ -9,9 +9,9 @@ import pytest
 from runner.api import kv
 from runner.cluster import Cluster, eventually
 from runner.fixtures import connect, each
-from runner.old_node import Relay, until_cancelled
 from runner.program import HOUR_MS, results
 from runner.proxy import Proxy
+from runner.relay import Relay, until_cancelled
 from runner.routes import ROUTED, leaders, receivers, wait_until_direct
 from runner.stalls import Stalls
 

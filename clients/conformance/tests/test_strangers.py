@@ -8,8 +8,8 @@ import pytest
 
 from runner.cluster import PATIENCE, Cluster, eventually, meridian
 from runner.fixtures import connect, each
-from runner.old_node import OldNode
 from runner.proxy import Proxy
+from runner.relay import MockNode
 
 
 @pytest.fixture(scope="module", params=["plain", "encrypted"])
@@ -110,10 +110,10 @@ def test_a_client_waits_for_its_own_cluster(pair, running):
     assert not theirs.run("kv", "scan")
 
 
-def test_a_stranger_of_an_older_release_gets_no_request(tmp_path, start, stack):
+def test_a_stranger_that_refuses_nothing_gets_no_request(tmp_path, start, stack):
     """The clients have sent nothing yet, so no broken pipeline tells them of the new connection."""
     ours = stack.enter_context(Cluster(tmp_path, nodes=1, proxied=True))
-    stranger = stack.enter_context(closing(OldNode("0" * 32)))
+    stranger = stack.enter_context(closing(MockNode("0" * 32)))
     programs = connect(start(stack), ours.addresses)
     with taken_over(ours, stranger.address):
         # Lets gRPC notice that its connection has ended, so that it would make a new one for the next call.
@@ -125,7 +125,7 @@ def test_a_stranger_of_an_older_release_gets_no_request(tmp_path, start, stack):
 
 
 def test_a_stranger_at_the_address_of_a_leader_gets_no_request(single, running, stack):
-    """A stranger of release 0.4 would not refuse it. The clients reach their own node through a tunnel."""
+    """This stranger would not refuse it. The clients reach their own node through a tunnel."""
     keyspace = single.keyspace()
     tunnel = stack.enter_context(closing(Proxy(single.listens[0])))
     # Earlier clients must not be the ones that ask.
@@ -135,14 +135,8 @@ def test_a_stranger_at_the_address_of_a_leader_gets_no_request(single, running, 
         return all(program("put", key="a", value="")["applied"] for _ in range(10))
 
     for program in running:
-        with closing(OldNode("0" * 32)) as stranger, taken_over(single, stranger.address):
+        with closing(MockNode("0" * 32)) as stranger, taken_over(single, stranger.address):
             connect([program], [tunnel.address], keyspace)
             eventually(lambda: write(program) and stranger.was_asked, "the client has met the stranger")  # noqa: B023
             assert write(program)
         assert not stranger.requests, program.language
-
-
-def test_an_older_node_tells_its_cluster(packaged, running):
-    with closing(OldNode("0" * 32)) as node:
-        (program,) = connect([one for one in running if one.language == packaged], [node.address])
-        assert program("clusterId") == "0" * 32

@@ -190,10 +190,10 @@ def test_a_reader_finishes_although_each_run_is_disturbed(read, single, running)
 
 
 @contextmanager
-def relayed(single, programs, **settings):
+def relayed(single, programs):
     """Connects programs through a `SnapshotRelay`, and yields it. The router of Rust and Python calls no `Snapshot`."""
     keyspace = single.keyspace()
-    with closing(SnapshotRelay(single.listens[0], **settings)) as relay, single.proxies[0].leading_to(relay.address):
+    with closing(SnapshotRelay(single.listens[0])) as relay, single.proxies[0].leading_to(relay.address):
         connect(programs, single.addresses, keyspace)
         yield relay
 
@@ -222,13 +222,12 @@ def test_a_failed_snapshot_is_tried_again_when_twice_as_many_runs_have_lost(sing
             check_runs_of_disturbed_reader(program, 9)
 
 
-@pytest.mark.parametrize("level", [2, 3])
-def test_a_transaction_takes_snapshots_from_feature_level_3_on(level, single, thin):
-    with relayed(single, thin, level=level) as relay:
+def test_a_transaction_with_many_checks_takes_a_snapshot(single, thin):
+    with relayed(single, thin) as relay:
         for program in thin:
             relay.asked = 0
-            program("transaction", steps=[step("gets", prefix="absent/", size=60)])
-            assert (relay.asked > 0) == (level == 3), program.language
+            program("transaction", steps=costly_reads(program.language + "/"))
+            assert relay.asked > 0, program.language
 
 
 def test_a_writer_that_reads_a_snapshot_commits_no_stale_range(single, running):

@@ -102,7 +102,7 @@ func (c *Cluster) ask(verb string, node int) {
 	// If this fails, no answer comes.
 	_, _ = fmt.Fprintln(c.input, verb, node)
 	if answer := c.nextLine(); answer != "ok" {
-		c.t.Fatalf("%s", cmp.Or(answer, "the cluster does not answer; is `meridian` older than 0.7?"))
+		c.t.Fatalf("%s", cmp.Or(answer, "the cluster does not answer"))
 	}
 }
 

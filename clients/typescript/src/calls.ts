@@ -206,23 +206,6 @@ export class Calls {
     void within(sent, ACKNOWLEDGE_MAX_MS).finally(() => last.life.abort());
   }
 
-  /** The feature level that the home node has last named, or 0. That of the cluster may be higher already. */
-  get knownLevel(): number {
-    return this.home.link?.status.featureLevel ?? 0;
-  }
-
-  /** Fails unless the cluster has a feature level. The error has the outcome of an unsent write, or none for a read. */
-  async requireLevel(plan: Plan, level: number, feature: string, isWrite = true): Promise<void> {
-    if (this.knownLevel >= level) return;
-    const ping: Attempt<{ featureLevel: number }> = (link, limitMs) => link.ping(limitMs, plan.signal);
-    const status = await this.retry({ ...plan, trace: undefined }, ping).catch((error: MeridianError) => {
-      throw isWrite ? error.with('not applied') : error;
-    });
-    if (status.featureLevel >= level) return;
-    const message = `${feature} needs feature level ${level}: upgrade all nodes, and run \`meridian cluster upgrade\``;
-    throw errorOf('VERSION_MISMATCH', message, { outcome: isWrite ? 'not applied' : undefined });
-  }
-
   /** Returns no link if the call has ended. The search can end before the timer fires, if the event loop was blocked. */
   async #awaitHome(plan: Plan): Promise<Link | Failure | undefined> {
     const found = await this.#wait(this.home.search(), plan);

@@ -97,9 +97,16 @@ export const isMismatch = ({ kind }: { kind: string }): boolean => kind === 'CLU
 export const blamesNode = (failure: { kind: string }): boolean =>
   KINDS_OF_NODES.has(failure.kind) || isMismatch(failure);
 
+/**
+ * Whether a greeting has named too low a feature level. Calls retry, because the node's map may be stale, or the cluster
+ * may be about to raise its level.
+ */
+export const isBehind = ({ kind, retryAfterMs }: { kind: string; retryAfterMs?: number }): boolean =>
+  kind === 'VERSION_MISMATCH' && Boolean(retryAfterMs);
+
 /** Whether the error usually passes within the time of a call. A full disk does not. */
-export const isBrief = (failure: { kind: string }): boolean =>
-  blamesNode(failure) || ['OVERLOADED', 'RATE_LIMITED', 'ROW_LOCKED'].includes(failure.kind);
+export const isBrief = (failure: { kind: string; retryAfterMs?: number }): boolean =>
+  blamesNode(failure) || isBehind(failure) || ['OVERLOADED', 'RATE_LIMITED', 'ROW_LOCKED'].includes(failure.kind);
 
 const OUTCOMES: Record<number, Outcome> = { 1: 'applied', 2: 'not applied', 3: 'unknown' };
 
@@ -120,7 +127,8 @@ export function failureOfStatus(address: string, error: ServiceError): Failure {
   if (error.code === status.RESOURCE_EXHAUSTED && error.details.includes('larger than'))
     failure.kind = 'BATCH_TOO_LARGE';
   if (error.code === status.UNIMPLEMENTED) {
-    return new Failure('VERSION_MISMATCH', `${address} is no node of Meridian 0.4 or newer`);
+    const advice = 'check the address and any proxy, or upgrade the node';
+    return new Failure('VERSION_MISMATCH', `${address} lacks a method of Meridian's API: ${advice}`);
   }
   const [details] = error.metadata?.get('grpc-status-details-bin') ?? [];
   for (const { type, value } of details instanceof Buffer ? Status.decode(details).details : []) {

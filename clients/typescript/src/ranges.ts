@@ -30,7 +30,7 @@ export interface ScanOptions extends Range {
   keysOnly?: boolean;
 }
 
-/** Outside transactions, a scan can also have either an offset or a delimiter. Both need feature level 6. */
+/** Outside transactions, a scan can also have either an offset or a delimiter. */
 export interface ListOptions extends ScanOptions {
   /**
    * Skips this number of rows in the order of the scan, unless there is a cursor. The nodes do not read them, except in a
@@ -72,7 +72,7 @@ function tighter(one: Bound | undefined, other: Bound | undefined, inward: 1 | -
 
 const isInverted = ({ lower, upper }: KeyRange): boolean => Boolean(lower && upper && lower.key.compare(upper.key) > 0);
 
-/** Nodes before release 0.6 take either a prefix or bounds. Inverted bounds stay, so that the node refuses them. */
+/** Routing and transactions compare keys with bounds. Inverted bounds stay, so that the node refuses them. */
 function intersect(prefix: Buffer, bounds: KeyRange): KeyRange {
   if (prefix.length === 0 || isInverted(bounds)) return bounds;
   const start = { key: prefix, inclusive: true };

@@ -180,12 +180,6 @@ export class Reading {
     return this.options.snapshot && !this.options.at;
   }
 
-  /** Refuses the answer of a node that has ignored `snapshot`. */
-  checkSnapshot(info: types.ReadInfo | undefined): void {
-    if (!this.#needsSnapshot || !info || info.oneMoment) return;
-    throw errorOf('VERSION_MISMATCH', 'a read with a snapshot needs nodes of release 0.8 or later');
-  }
-
   readonly observe = (info: types.ReadInfo | undefined): void => {
     observe(this.calls.dialer, this.given.session, info);
     if (!info || !this.given.onRead) return;
@@ -274,7 +268,6 @@ export class Reading {
       const route = this.route({ keyspace, key: request.keys[0]! });
       const { batchGet } = await this.calls.send(plan, { batchGet: request }, route);
 
-      this.checkSnapshot(batchGet!.items[0]?.read);
       this.isPieced ||= batchGet!.unanswered.length > 0;
       for (const [at, item] of batchGet!.items.entries()) {
         // An item without `read` did not fit into the answer.
@@ -296,7 +289,6 @@ export class Reading {
       route.fail();
       ({ count } = await this.calls.send(plan, op, route));
     }
-    this.checkSnapshot(count!.reads[0]);
     this.observeRoute(route, count!.reads[0]);
     count!.reads.forEach(this.observe);
     return Number(count!.count);

@@ -71,7 +71,7 @@ export async function startCluster(...args: string[]): Promise<Cluster> {
   const ask = async (verb: string, node: number): Promise<void> => {
     keeper.stdin.write(`${verb} ${node}\n`);
     const answer = await nextLine();
-    if (answer !== 'ok') throw new Error(answer ?? 'the cluster does not answer; is `meridian` older than 0.7?');
+    if (answer !== 'ok') throw new Error(answer ?? 'the cluster does not answer');
   };
   const kill = (node: number) => ask('kill', node);
   const start = (node: number) => ask('start', node);

@@ -18,9 +18,6 @@ import { bytesOf, check, checkValue, instanceOf, keyOf, millisOf } from './optio
 import { Row } from './reads.js';
 import { Session, observe } from './session.js';
 
-/** The feature level from which an increment can have a TTL. Older nodes would ignore it. */
-const LEVEL_OF_INCREMENT_TTL = 5;
-
 /** The condition of a write: at most one of these. If it does not hold, the write is not applied. That is no error. */
 export interface Condition {
   ifAbsent?: boolean;
@@ -123,9 +120,6 @@ function writtenOf({ applied, version, existed, previous, number }: WriteReply):
 }
 
 const requestOf = (item: BatchItem) => (item.put ?? item.delete ?? item.increment)!;
-export const hasIncrementTtl = ({ increment }: BatchItem): boolean => Boolean(increment?.ttlMs);
-export const requireIncrementTtl = (calls: Calls, plan: Plan): Promise<void> =>
-  calls.requireLevel(plan, LEVEL_OF_INCREMENT_TTL, 'an increment with a TTL');
 
 export const leaseOf = (write: Write): Lease | undefined => ('put' in write ? write.lease : undefined);
 
@@ -142,7 +136,6 @@ export async function sendWrite(
   { lease, session: reader }: WriteOptions & Expiry = {},
 ) {
   if (lease) checkLease(calls, lease);
-  if (hasIncrementTtl(item)) await requireIncrementTtl(calls, plan);
   const request = requestOf(item);
   request.keyspace = keyspace;
   const op = (session: WriteSession): BatchItem => {
@@ -158,7 +151,6 @@ export async function sendWrite(
 
 /** Makes an atomic batch of at least one write. */
 export async function sendBatch(calls: Calls, plan: Plan, keyspace: string, items: BatchItem[], reader?: Session) {
-  if (items.some(hasIncrementTtl)) await requireIncrementTtl(calls, plan);
   const requests = items.map(requestOf);
   const returnsRows = requests.some(({ returnPrevious }) => returnPrevious);
   const op = (session: WriteSession) => ({ write: { keyspace, items, atomic: true, session } });

@@ -20,7 +20,6 @@ import (
 func testEndings(t *testing.T, cluster *meridiantest.Cluster) {
 	t.Run("a cancelled put is not sent", func(t *testing.T) { testCancelledPut(t, cluster) })
 	t.Run("a lock is free before its TTL after a failed release", func(t *testing.T) { testFailedRelease(t, cluster) })
-	t.Run("a keyspace of a cluster without an id is not refused", func(t *testing.T) { testNameless(t, cluster) })
 	t.Run("a peer that asks for calm is asked again", testCalm)
 }
 
@@ -84,21 +83,13 @@ func testFailedRelease(t *testing.T, cluster *meridiantest.Cluster) {
 	succeeds(t, err)
 }
 
-func testNameless(t *testing.T, cluster *meridiantest.Cluster) {
-	nameless := imitateNode(t).Keyspace("default")
-	succeeds(t, cluster.Client.Transact(t.Context(), func(txn *meridian.Txn) error { txn.Delete(nameless, "shared"); return nil }))
-}
-
-// imitateNode returns a client of a node that names no cluster. The first list of keyspaces fails as gRPC reports
-// ENHANCE_YOUR_CALM.
+// imitateNode returns a client of a mock. Its first list of keyspaces fails as gRPC reports ENHANCE_YOUR_CALM.
 func imitateNode(t *testing.T) *meridian.Client {
 	var wasAsked atomic.Bool
 	server := grpc.NewServer(grpc.UnknownServiceHandler(func(_ any, stream grpc.ServerStream) error {
 		switch method, _ := grpc.MethodFromServerStream(stream); method {
 		case pb.Topology_ListEndpoints_FullMethodName:
-			return stream.SendMsg(&pb.ListEndpointsReply{})
-		case pb.Topology_Watch_FullMethodName:
-			return stream.SendMsg(&pb.TopologyUpdate{})
+			return stream.SendMsg(&pb.ListEndpointsReply{ClusterId: "a", FeatureLevel: 8})
 		case pb.Admin_ListKeyspaces_FullMethodName:
 			if wasAsked.Swap(true) {
 				return stream.SendMsg(&pb.ListKeyspacesReply{})

@@ -1,7 +1,6 @@
 // The endings and refusals that the tables of the suite cannot bring about.
 import assert from 'node:assert/strict';
 import { EventEmitter, once } from 'node:events';
-import http2 from 'node:http2';
 import net from 'node:net';
 import { test } from 'node:test';
 import { type Client, type ClientOptions, MeridianError, type Transaction, connect } from 'meridian-kv';
@@ -81,22 +80,6 @@ void test('a lock is free after a failed release', async () => {
   const lock = await rows.lock('failed', LONG);
   await assert.rejects(lock.release({ signal: AbortSignal.abort() }), { kind: 'CANCELLED' });
   assert.ok((await rows.lock('failed', LONG)).held);
-});
-
-void test('a keyspace of a cluster without an id is not refused', async (context) => {
-  // Answers each call with an empty message.
-  const node = http2.createServer().on('stream', (stream: http2.ServerHttp2Stream) => {
-    stream.on('error', () => {}).resume();
-    stream.respond({ 'content-type': 'application/grpc' }, { waitForTrailers: true });
-    stream.on('wantTrailers', () => stream.sendTrailers({ 'grpc-status': '0' })).end(Buffer.alloc(5));
-  });
-  context.after(() => node.close());
-  await once(node.listen(0, '127.0.0.1'), 'listening');
-  const { port } = node.address() as net.AddressInfo;
-  using nameless = await connect(`127.0.0.1:${port}`, { oneConnection: true, timeoutMs: PATIENCE_MS });
-  await single.client.transaction((t) => t.put(nameless.keyspace(), 'nameless', 'written'));
-  assert.equal((await rows.get('nameless'))?.text(), 'written');
-  await nameless.snapshot([rows]);
 });
 
 void test('a generator is refused as the function of a transaction', async () => {

@@ -7,8 +7,8 @@ from contextlib import closing
 from runner.api import kv
 from runner.cluster import PATIENCE
 from runner.fixtures import connect
-from runner.old_node import Relay
 from runner.program import put, result, step
+from runner.relay import Relay
 
 
 def test_a_wait_ends_only_when_the_copy_shows_no_earlier_moment(single, thin):

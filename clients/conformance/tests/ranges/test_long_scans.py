@@ -9,9 +9,9 @@ import pytest
 
 from runner.cluster import PATIENCE, Cluster, eventually
 from runner.fixtures import connect, each
-from runner.old_node import Relay
 from runner.program import HOUR_MS, result
 from runner.proxy import Proxy
+from runner.relay import Relay
 from runner.stalls import Stalls
 from runner.tap import Traffic
 

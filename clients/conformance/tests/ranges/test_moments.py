@@ -2,15 +2,13 @@
 
 import itertools
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager
+from contextlib import contextmanager
 from threading import Event
 
 import pytest
 
-from runner.api import kv
 from runner.cluster import Cluster, eventually, meridian
 from runner.fixtures import connect, each
-from runner.old_node import Relay
 from runner.program import put, step
 from runner.routes import wait_until_named
 
@@ -116,24 +114,6 @@ def test_the_right_to_read_a_prefix_is_enough(tmp_path, start, stack):
 
         with moving(writer):
             each(readers, test)
-
-
-def test_a_node_that_ignores_the_snapshot_is_noticed(single, thin):
-    def age(message):
-        for request in message.requests:
-            operation = getattr(request, request.WhichOneof("op"))
-            if hasattr(operation, "options"):
-                operation.options.snapshot = False
-                operation.options.separate_moments = True
-
-    keyspace = single.keyspace(*LAYOUTS["ordered"])
-    single.load(keyspace, [(key, "1") for key in KEYS])
-    relay = Relay(single.listens[0], {"/meridian.v1.Kv/Pipeline": (kv.PipelineRequest, age)}, {})
-    with closing(relay), single.proxies[0].leading_to(relay.address):
-        for program in connect(thin, single.addresses, keyspace):
-            for read in step("scan", prefix="row/"), step("count", prefix="row/"), step("getMany", keys=KEYS):
-                assert program(**read)
-                assert program.fails(**read, snapshot=True).kind == "VERSION_MISMATCH", (program.language, read)
 
 
 @pytest.mark.long

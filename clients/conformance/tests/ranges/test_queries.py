@@ -1,13 +1,10 @@
 """Bounds, offsets and delimiters return the rows that a sorted list would."""
 
 import itertools
-from contextlib import closing
 
 import pytest
 
-from runner.api import admin, kv, topology
 from runner.fixtures import connect, each
-from runner.old_node import REQUESTS, Relay
 from runner.program import put, results, step
 
 KEYS = ["a", "p/", "p/a/1", "p/a/2", "p/b", "p/b\0", "p/c/1", "p/c/2", "p/c/3/x", "p/d/1", "p/\xff", "p0", "\xff\xff"]
@@ -115,29 +112,3 @@ def test_bounds_hold_in_mirrors_transactions_and_deletes(single, thin):
         assert program("deleteRange", prefix="p/", after="q") == 0
         assert program("deleteRange", **query) == len(inside)
         assert program("count", **query) == 0
-
-
-def test_nodes_of_feature_level_5_get_nothing_that_they_would_ignore_or_refuse(single, running, stack):
-    def set_level(message):
-        message.feature_level = min(message.feature_level, 5)
-
-    replies = {
-        "/meridian.v1.Topology/ListEndpoints": (topology.ListEndpointsReply, set_level),
-        "/meridian.v1.Topology/Watch": (topology.TopologyUpdate, set_level),
-        "/meridian.v1.Admin/ClusterStatus": (admin.ClusterStatusReply, set_level),
-    }
-    keyspace = single.keyspace()
-    relay = stack.enter_context(closing(Relay(single.listens[0], REQUESTS, replies)))
-    stack.enter_context(single.proxies[0].leading_to(relay.address))
-    programs = connect(running, single.addresses, keyspace)
-    fill(programs[0])
-    calls = combinations([step("scan"), step("page", size=1, token="")], [{"offset": 1}, {"delimiter": "/"}])
-    with single.recording() as traffic:
-        for program in programs:
-            check_scans(program, [{"prefix": "p/c/", "after": "p/c/1", "offset": 0, "delimiter": ""}])
-            for call in calls:
-                error = program.fails(**call, prefix="refused/")
-                assert (error.kind, error.outcome) == ("VERSION_MISMATCH", ""), program.language
-                assert "feature level 6" in error.message
-    assert not traffic.naming("refused/")
-    assert {kv.Request.FromString(one.encoded).scan.prefix for one in traffic.naming("p/c/1")} == {b""}

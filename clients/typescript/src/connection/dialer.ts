@@ -1,4 +1,4 @@
-import { Failure, isBrief, isMismatch } from '../errors.js';
+import { Failure, isBehind, isBrief, isMismatch } from '../errors.js';
 import { type Hooks, report } from '../hooks.js';
 import { onAbort, within } from '../signals.js';
 import { Identity } from './identity.js';
@@ -113,7 +113,8 @@ export async function race(
     waiting.delete(dial);
     if (found instanceof Failure) {
       // A refusal says more than silence.
-      if (!failure || !isBrief(found) || (isBrief(failure) && isMismatch(found))) failure = found;
+      const isRefusal = isMismatch(found) || isBehind(found);
+      if (!failure || !isBrief(found) || (isBrief(failure) && isRefusal)) failure = found;
     } else {
       best?.close(lost);
       best = found;

@@ -5,9 +5,6 @@ export const TICK_MS = 50;
 /** A link is silent after this time and three round trips. Nodes send a heartbeat every 250 ms. */
 const SILENT_MS = 1500;
 const ROUND_TRIP_MAX_MS = 2000;
-/** Without heartbeats, a ping may wait a second behind each of these many bytes. */
-const UPLOAD_BYTES_PER_S = 64 << 10;
-const UPLOAD_MAX_MS = 60_000;
 /** The time for a large answer on a thin link, if only whole messages can be seen. */
 const DOWNLOAD_MS = 10_000;
 
@@ -18,17 +15,14 @@ export class Health {
   roundTripMs = ROUND_TRIP_MAX_MS;
   /** Something was sent, and no byte has arrived since. */
   isOwed = false;
-  /** With a node that sends no heartbeats: the bytes of requests that were ahead of the current ping. */
-  uploadBytes = 0;
   #received = 0;
   #tickedAt = 0;
 
   constructor(private readonly wire: Wire) {}
 
   get isSilent(): boolean {
-    const uploadMs = Math.min(1000 * Math.floor(this.uploadBytes / UPLOAD_BYTES_PER_S), UPLOAD_MAX_MS);
     const downloadMs = this.wire.countsBytes ? 0 : DOWNLOAD_MS;
-    return this.silenceMs >= SILENT_MS + 3 * this.roundTripMs + uploadMs + downloadMs;
+    return this.silenceMs >= SILENT_MS + 3 * this.roundTripMs + downloadMs;
   }
 
   noteSend(): void {

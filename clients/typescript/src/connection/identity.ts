@@ -1,9 +1,9 @@
-import type { ServiceError } from '@grpc/grpc-js';
-import { Failure, type Outcome, errorOf, failureOfStatus } from '../errors.js';
-import type { TopologyUpdate } from '../generated/meridian/v1/topology.js';
-import { within } from '../signals.js';
+import { Failure, type Outcome, errorOf } from '../errors.js';
+import { PAUSE_MAX_MS } from '../pauses.js';
 import type { Link } from './link.js';
-import { WATCH_MAP } from './methods.js';
+
+/** The lowest feature level of a cluster that this library can use. Below it, nodes would ignore parts of requests. */
+const LEVEL_MIN = 8;
 
 /** A keyspace or a lease. */
 export interface Owned {
@@ -15,13 +15,19 @@ export class Identity {
   /** Without an `id`, the first node that answers sets it. It never changes afterwards. */
   constructor(public id: string | undefined) {}
 
-  /** Gets the greeting of a new link. Fails unless its node belongs to the cluster. */
+  /** Gets the greeting of a new link. Fails unless it names the cluster, and a feature level that this library can use. */
   async greet(link: Link, ms: number): Promise<Failure | undefined> {
     if (this.id) link.expect(this.id);
     const greeting = await link.ping(ms);
     if (greeting instanceof Failure) return greeting;
-    const theirs = greeting.clusterId || (await idInMap(link, ms));
-    if (theirs instanceof Failure) return theirs;
+
+    const { clusterId: theirs, featureLevel: level } = greeting;
+    if (level < LEVEL_MIN) {
+      const advice = 'upgrade all nodes, then run `meridian cluster upgrade`';
+      const message = `${link.address} has feature level ${level}, and this library needs ${LEVEL_MIN}: ${advice}`;
+      return new Failure('VERSION_MISMATCH', message, { retryAfterMs: PAUSE_MAX_MS });
+    }
+
     this.id ??= theirs;
     if (theirs !== this.id) {
       return new Failure('CLUSTER_MISMATCH', `${link.address} belongs to cluster ${theirs}, not to ${this.id}`);
@@ -30,24 +36,10 @@ export class Identity {
     return undefined;
   }
 
-  /** Refuses a keyspace, a lease or a lock of another cluster. A cluster whose nodes have named no id counts as the same. */
+  /** Refuses a keyspace, a lease or a lock of another cluster. */
   checkOwner(what: string, owned: Owned | undefined, outcome?: Outcome): void {
     const theirs = owned?.clusterId;
-    if (!theirs || !this.id || theirs === this.id) return;
+    if (theirs === undefined || theirs === this.id) return;
     throw errorOf('CLUSTER_MISMATCH', `the ${what} belongs to cluster ${theirs}, not to ${this.id}`, { outcome });
   }
-}
-
-/** A node of release 0.4 names its cluster only in the map. */
-async function idInMap(link: Link, ms: number): Promise<string | Failure> {
-  const silence = new Failure('UNREACHABLE', `${link.address} has not named its cluster`);
-  if (!link.isUsable) return silence;
-  const updates = link.stream(WATCH_MAP, { parts: true });
-  const first = new Promise<string | Failure>((resolve) => {
-    updates.once('data', ({ clusterId }: TopologyUpdate) => resolve(clusterId));
-    updates.on('error', (error: ServiceError) => resolve(failureOfStatus(link.address, error)));
-  });
-  const id = await within(first, ms, link.signal);
-  updates.cancel();
-  return id ?? silence;
 }

@@ -320,8 +320,6 @@ export class Link {
     if (this.#isPinging) return;
     this.#isPinging = true;
     this.#pingedAt = performance.now();
-    const hasHeartbeats = this.status.featureLevel > 0;
-    this.health.uploadBytes = hasHeartbeats ? 0 : this.#pipeline.unansweredBytes();
     const reply = await this.ping(PING_LIMIT_MS);
     this.#isPinging = false;
     if (!(reply instanceof Failure) || !this.isUsable) return;

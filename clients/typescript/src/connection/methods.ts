@@ -36,4 +36,3 @@ export const LIST_PARTITIONS = method(
   topology.ListPartitionsRequest,
   topology.ListPartitionsReply,
 );
-export const WATCH_MAP = method('Topology/Watch', topology.WatchRequest, topology.TopologyUpdate);

@@ -56,8 +56,6 @@ export class Pipeline {
   #flushIsDue = false;
   /** Whether the last request was answered in a message of its own, and no other one waits. */
   #isIdle = false;
-  /** The bytes of requests whose callers gave up after the last answer. They may still be on their way. */
-  #abandonedBytes = 0;
   /** The bytes of messages that the stream has not passed to its socket. */
   #writingBytes = 0;
   /** Whether the flush waits until fewer bytes are being written. */
@@ -73,13 +71,6 @@ export class Pipeline {
   get oldest(): number {
     for (const { began } of this.#pending.values()) return began;
     return Infinity;
-  }
-
-  /** The size of the requests that were sent and not answered. */
-  unansweredBytes(): number {
-    let bytes = this.#abandonedBytes;
-    for (const attempt of this.#pending.values()) if (!this.#unsent.has(attempt)) bytes += attempt.body.length;
-    return bytes;
   }
 
   /** Makes one attempt, for which the node has `limitMs`. A failure has the outcome that a write would have. */
@@ -122,7 +113,6 @@ export class Pipeline {
   #abandon(attempt: Attempt, failure: Failure): void {
     this.#pending.delete(attempt.id);
     const isUnsent = this.#unsent.delete(attempt);
-    if (!isUnsent) this.#abandonedBytes += attempt.body.length;
     // A node of another cluster refuses the pipeline before it reads a request.
     attempt.resolve(withOutcome(failure, isUnsent || isMismatch(failure) ? 'not applied' : 'unknown'));
   }
@@ -186,7 +176,6 @@ export class Pipeline {
   }
 
   readonly #receive = ({ replies }: PipelineReply): void => {
-    this.#abandonedBytes = 0;
     for (const reply of replies) {
       const id = Number(reply.id);
       const attempt = this.#pending.get(id);

@@ -43,13 +43,13 @@ const LOOPBACK = /^(localhost|127\.\d+\.\d+\.\d+|\[::1\]):\d+$/i;
 const FILE_BYTES_MAX = 16 << 20;
 const invalid = (field: string, message: string): Failure => new Failure('INVALID_FIELD', message, { field });
 
-/** Reads a file of ASCII text. Editors may have saved it with a byte order mark, or as UTF-16. */
+/** Reads a file of UTF-8. Invalid bytes become U+FFFD, which no token or certificate has. */
 export async function readText(field: string, path: string): Promise<string | Failure> {
   try {
     // The byte at `end` is read, too.
     const bytes = await buffer(createReadStream(path, { end: FILE_BYTES_MAX }));
     if (bytes.length > FILE_BYTES_MAX) return invalid(field, `${path} is larger than ${FILE_BYTES_MAX >> 20} MiB`);
-    return Buffer.from(bytes.filter((byte) => byte > 0 && byte < 0x80)).toString();
+    return new TextDecoder().decode(bytes);
   } catch (error) {
     return invalid(field, (error as Error).message);
   }
@@ -57,7 +57,8 @@ export async function readText(field: string, path: string): Promise<string | Fa
 
 export function parseToken(given: string): Token | Failure {
   const [text, pin] = TOKEN.exec(given.trim()) ?? [];
-  return text ? { text, pin } : invalid('token', 'this is no token: it must have the form mrd1.ID.SECRET.PIN');
+  if (text) return { text, pin };
+  return invalid('token', 'this is no token: it must have the form mrd1.ID.SECRET.PIN; save a file as UTF-8');
 }
 
 /** Prepares a new connection to `target`, which is one IP address of `address`. */
@@ -78,7 +79,8 @@ export async function secure(
     return invalid('token', `the token is not sent to ${address} on a plain connection: name the CA file`);
   }
   if (!ca.includes('-----BEGIN CERTIFICATE-----')) {
-    return invalid(caFile ? 'ca_file' : 'ca_pem', `${caFile ?? 'caPem'} has no certificate in PEM format`);
+    const message = `${caFile ?? 'caPem'} has no certificate in PEM format; save it as UTF-8`;
+    return invalid(caFile ? 'ca_file' : 'ca_pem', message);
   }
   return { credentials: credentials.createSsl(Buffer.from(ca)), token, name };
 }

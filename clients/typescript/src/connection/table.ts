@@ -30,7 +30,7 @@ export interface Part extends Partition {
   /** Neighbours with the same leader share it. */
   led: LeaderRange | undefined;
   leaderAddress: string | undefined;
-  /** Undefined unless all are known. A node of release 0.5 names only members that lead some partition. */
+  /** Undefined unless all are known. A replica may have moved between the two requests of the fetch. */
   members: string[] | undefined;
 }
 

@@ -6,8 +6,6 @@ import { type Reading, Row } from '../reads.js';
 import { restAbove, restBelow } from './covered.js';
 import { unpack } from './packed.js';
 
-/** The feature level from which a scan can have an offset or a delimiter. */
-const LEVEL_OF_OFFSETS = 6;
 /** The highest limit of a scan that names its partition: one page. */
 const SHORT_SCAN_ROWS = 1000n;
 /** A scan asks this many partitions by itself. A node reads the rest, because it can do so in parallel. */
@@ -45,13 +43,9 @@ export class Scanner {
   /** Reads a page, and moves the request on to the next one. */
   async next(plan: Plan): Promise<ScanPage> {
     const { reading, request } = this;
-    if (request.offset > 0n || request.delimiter.length > 0) {
-      await reading.calls.requireLevel(plan, LEVEL_OF_OFFSETS, 'a scan with an offset or a delimiter', false);
-    }
     const route = this.route();
     if (this.#isShort()) reading.nameRange(route, request.range!, request.offset > 0n);
     const { scan } = await reading.calls.send(plan, { scan: request }, route);
-    reading.checkSnapshot(scan!.reads[0]);
 
     const rows = rowsOf(scan!);
     const rest = route?.namesPartition && rows.length < request.limit! ? this.#unanswered(scan!) : undefined;

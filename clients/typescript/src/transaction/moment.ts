@@ -1,12 +1,6 @@
 import type { ReadInfo } from '../generated/meridian/v1/types.js';
 import { partitionTimeOf } from '../session.js';
 
-/**
- * A node of release 0.4 states the epoch of its map, which learns of a merge later than the rows do. Only this feature
- * level excludes such nodes. Below it, no version proves a read.
- */
-const LEVEL_OF_EPOCHS = 5;
-
 /** A merge brings rows of another clock, so the epoch of the bounds is part of the name. */
 const clockOf = ({ partition, epoch }: ReadInfo): string => `${partition}/${epoch?.bounds ?? 0n}`;
 
@@ -23,18 +17,10 @@ export class Moment {
   /** For each partition, the time of its latest read. */
   readonly #seen = new Map<string, bigint>();
 
-  /** `level` is the feature level of the cluster before the first read. */
-  constructor(private readonly level: number) {}
-
-  /** Whether all nodes state the epoch of their rows. */
-  get trustsEpochs(): boolean {
-    return this.level >= LEVEL_OF_EPOCHS;
-  }
-
   /** Notes a result, and returns whether it is proved. An absent row and a page of a scan have no `version`. */
   add(read: ReadInfo | undefined, version?: bigint): boolean {
     const time = read && partitionTimeOf(read);
-    if (!this.trustsEpochs || !read || time === undefined) return false;
+    if (!read || time === undefined) return false;
     const clock = clockOf(read);
     // A transaction that holds locks can still write with a version below this time.
     if (!read.hasLocks && time > (this.#seen.get(clock) ?? -1n)) this.#seen.set(clock, time);

@@ -11,7 +11,7 @@ import {
 } from '../generated/meridian/v1/kv.js';
 import type * as types from '../generated/meridian/v1/types.js';
 import { Reading, type Row, randomOwner } from '../reads.js';
-import { type ScanPage, Scanner } from '../scan/scanner.js';
+import { Scanner } from '../scan/scanner.js';
 import { partitionTimeOf } from '../session.js';
 import { sleep } from '../signals.js';
 import { Moment } from './moment.js';
@@ -29,8 +29,6 @@ const CHECKS_PER_READ = 4;
 const LOSSES_BEFORE_PIN = 2;
 const SNAPSHOT_MAX_MS = 2000;
 const KEY_SHOWN_MAX = 200;
-/** Below this feature level, a later write can still get a version before the time of a snapshot. */
-const LEVEL_OF_SNAPSHOTS = 3;
 
 /** A row of a keyspace. `id` is the same for the same row. */
 export interface RowName {
@@ -108,10 +106,8 @@ export class ReadSet {
   readonly rows = new Map<string, Read>();
   readonly ranges: RangeCheck[] = [];
   isConflict = false;
-  readonly #moment: Moment;
+  readonly #moment = new Moment();
   #checksSent = 0;
-  /** A range was read from the snapshot without its checks. */
-  #lacksChecks = false;
   /** The snapshot from which the run reads. */
   #pin: { at: bigint; keyspaces: Set<string> } | undefined;
 
@@ -119,9 +115,7 @@ export class ReadSet {
     private readonly calls: Calls,
     private readonly plan: Plan,
     readonly experience: Experience,
-  ) {
-    this.#moment = new Moment(calls.knownLevel);
-  }
+  ) {}
 
   /** Uses the experience of earlier runs, so that this one does not lose again. */
   async prepare(): Promise<void> {
@@ -152,7 +146,7 @@ export class ReadSet {
     let isProved = true;
     request.withChecks = true;
     do {
-      const page = await this.#nextPage(scanner).catch(this.#rethrow);
+      const page = await scanner.next(this.plan).catch(this.#rethrow);
       for (const row of page.rows) rows.push(row);
       for (const check of page.checks) this.ranges.push({ ...check, readAt: this.#pin?.at ?? check.readAt });
       for (const read of page.reads) if (!this.#pin && !this.#moment.add(read)) isProved = false;
@@ -163,32 +157,12 @@ export class ReadSet {
 
   /** The checks of the rows, for a commit. */
   checks(): RowCheck[] {
-    this.#requireRangeChecks();
     return [...this.rows.values()].map(({ keyspace, key, row }) => checkOf(keyspace, key, row?.version));
   }
 
   #reading(keyspace: string): Reading {
     // The transaction verifies its reads by itself.
     return new Reading(this.calls, keyspace, { at: this.#pin?.at, separateMoments: true });
-  }
-
-  /** Nodes of release 0.4 make no checks for a scan of the past. A run that only reads needs none. */
-  async #nextPage(scanner: Scanner): Promise<ScanPage> {
-    try {
-      return await scanner.next(this.plan);
-    } catch (error) {
-      if (!this.#pin || !(error instanceof MeridianError) || error.field !== 'with_checks') throw error;
-      this.#lacksChecks = true;
-      scanner.request.withChecks = false;
-      return scanner.next(this.plan);
-    }
-  }
-
-  /** Lets the transaction run again without a snapshot if a range cannot be checked. */
-  #requireRangeChecks(): void {
-    if (!this.#lacksChecks) return;
-    this.experience.retryPinAt = Infinity;
-    this.#lose();
   }
 
   #lose(): never {
@@ -226,7 +200,6 @@ export class ReadSet {
     for (const keyspace of keyspaces) this.experience.keyspaces.add(keyspace);
     const pin = this.#pin;
     if (!pin || keyspaces.every((keyspace) => pin.keyspaces.has(keyspace))) return;
-    this.#requireRangeChecks();
     if (await this.#takeSnapshot()) await this.#verify();
   }
 
@@ -245,7 +218,7 @@ export class ReadSet {
    */
   #rowsToVerify(lastGet: RowName | undefined): Read[] {
     const all = [...this.rows.values()];
-    if (!lastGet || this.#pin || !this.#moment.trustsEpochs) return all;
+    if (!lastGet || this.#pin) return all;
     const others = all.filter(({ id }) => id !== lastGet.id);
     return others.every(({ row }) => row) && this.ranges.every(({ readAt }) => readAt) ? others : all;
   }
@@ -272,9 +245,7 @@ export class ReadSet {
   async #takeSnapshot(): Promise<boolean> {
     const { calls, plan, experience } = this;
     this.#pin = undefined;
-    // Nodes of release 0.4 name no level.
-    const isLevelTooLow = calls.knownLevel !== 0 && calls.knownLevel < LEVEL_OF_SNAPSHOTS;
-    if (isLevelTooLow || experience.lostChecks < experience.retryPinAt) return false;
+    if (experience.lostChecks < experience.retryPinAt) return false;
     const keyspaces = [...experience.keyspaces];
     const deadline = performance.now() + Math.min(timeLeft(plan) / 4, SNAPSHOT_MAX_MS);
     const reply = await calls.unary({ ...plan, deadline }, SNAPSHOT, { keyspaces }).catch(() => undefined);

@@ -11,7 +11,7 @@ import { SCAN, type ScanOptions, contains, scanOf, sorted } from '../ranges.js';
 import { Row } from '../reads.js';
 import { type Session, observe } from '../session.js';
 import { sleep } from '../signals.js';
-import { EXPIRY, type Expiry, hasIncrementTtl, itemOf, requireIncrementTtl } from '../writes.js';
+import { EXPIRY, type Expiry, itemOf } from '../writes.js';
 import { OpenReads } from './open-reads.js';
 import { Experience, ReadSet, type RowName, checkOf, nameOf } from './read-set.js';
 
@@ -316,8 +316,6 @@ export class Transaction {
   async #sendCommit(): Promise<TransactReply> {
     const writes = [...this.#writes.values()].sort((one, other) => this.#rankOf(other) - this.#rankOf(one));
     const [anchor] = writes;
-    if (writes.some(({ item }) => hasIncrementTtl(item)))
-      await requireIncrementTtl(this.#calls, this.#plan).catch(failUnapplied);
 
     const transaction = { checks: [...this.#required, ...this.#reads.checks()], ranges: this.#reads.ranges, writes };
     const request = { keyspace: writes[0]?.keyspace, atomic: true, transaction };

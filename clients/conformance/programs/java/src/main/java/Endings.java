@@ -38,7 +38,6 @@ final class Endings {
         aLockIsNotReturnedAfterItsLease();
         aReleaseEndsAtItsLimit();
         aQueuedTransactionEndsAtItsLimit();
-        anUnknownClusterIsNotRefused();
         aRequestForCalmIsNoFinalError();
     }
 
@@ -173,18 +172,6 @@ final class Endings {
             node.release();
             Native.expect("done", resultOf(patient));
             Native.expect(false, hasRun.get());
-        }
-    }
-
-    private static void anUnknownClusterIsNotRefused() throws Exception {
-        try (var named = new MockNode("a");
-                var nameless = new MockNode("");
-                var client = named.client().connect();
-                var other = nameless.client().connect()) {
-            client.transact(t -> t.put(other.keyspace("rows"), "a", ""));
-            other.transact(t -> t.put(client.keyspace("rows"), "a", ""));
-            Native.expect(true, named.received().contains("WRITE"));
-            Native.expect(true, nameless.received().contains("WRITE"));
         }
     }
 

@@ -15,8 +15,6 @@ import io.meridian.v1.PipelineRequest;
 import io.meridian.v1.Reply;
 import io.meridian.v1.Request;
 import io.meridian.v1.TopologyGrpc;
-import io.meridian.v1.TopologyUpdate;
-import io.meridian.v1.WatchRequest;
 import java.io.IOException;
 import java.net.InetSocketAddress;
 import java.util.ArrayList;
@@ -133,13 +131,9 @@ final class MockNode implements AutoCloseable {
     private final class Topology extends TopologyGrpc.TopologyImplBase {
         @Override
         public void listEndpoints(ListEndpointsRequest request, StreamObserver<ListEndpointsReply> stream) {
-            var greeting = ListEndpointsReply.newBuilder().setClusterId(clusterId);
+            var greeting =
+                    ListEndpointsReply.newBuilder().setClusterId(clusterId).setFeatureLevel(8);
             reply(stream, greeting.setMessageBytesMax(1 << 20).build());
-        }
-
-        @Override
-        public void watch(WatchRequest request, StreamObserver<TopologyUpdate> stream) {
-            reply(stream, TopologyUpdate.getDefaultInstance());
         }
     }
 

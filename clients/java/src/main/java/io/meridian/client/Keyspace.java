@@ -88,7 +88,7 @@ public final class Keyspace<K> {
         return write(Write.increment(key, delta)).number();
     }
 
-    /** As {@link #increment(Object, long)}, and gives the row this TTL unless it expires already. Needs feature level 5. */
+    /** As {@link #increment(Object, long)}, and gives the row this TTL unless it expires already. */
     public long increment(K key, long delta, Duration ttl) {
         return write(Write.increment(key, delta).ttl(ttl)).number();
     }

@@ -7,7 +7,6 @@ import io.meridian.client.internal.routing.TextKeys;
 import io.meridian.v1.KeyRange;
 import io.meridian.v1.Order;
 import io.meridian.v1.ScanRequest;
-import io.meridian.v1.ScanRequestOrBuilder;
 import java.nio.ByteBuffer;
 import java.util.Comparator;
 
@@ -106,7 +105,7 @@ public final class Range<K> {
 
     /**
      * Makes a scan, or the first page, skip this number of rows in its order. The nodes do not read them, except in a hashed
-     * keyspace, where the most is 10,000. Needs feature level 6, and excludes {@link #delimiter}.
+     * keyspace, where the most is 10,000. Excludes {@link #delimiter}.
      */
     public Range<K> offset(long rows) {
         if (rows < 0) {
@@ -118,13 +117,13 @@ public final class Range<K> {
     /**
      * Makes scans and pages return only the first row of each group, in their order. Keys that agree up to the first
      * delimiter after the {@link #prefix} are a group. With {@link #keysOnly}, a key ends after that delimiter, as the name
-     * of a folder. An empty delimiter makes no groups. Needs feature level 6.
+     * of a folder. An empty delimiter makes no groups.
      */
     public Range<K> delimiter(K delimiter) {
         return new Range<>(given.toBuilder().setDelimiter(encode(delimiter)));
     }
 
-    /** Nodes before release 0.6 take either a prefix or bounds, so only groups name their prefix. */
+    /** Routing and transactions compare keys with bounds, so the prefix becomes bounds. Only groups still need it. */
     ScanRequest.Builder scan() {
         var scan = given.toBuilder().setRange(Bounds.withPrefix(given.getRange(), given.getPrefix()));
         return given.getDelimiter().isEmpty() ? scan.clearPrefix() : scan;
@@ -132,15 +131,11 @@ public final class Range<K> {
 
     /** The scan, for calls that cannot skip rows. */
     ScanRequest.Builder plainScan() {
-        if (skipsRows(given)) {
+        if (given.getOffset() != 0 || !given.getDelimiter().isEmpty()) {
             throw new IllegalArgumentException(
                     "only scans and pages outside transactions can have an offset or a delimiter");
         }
         return scan();
-    }
-
-    static boolean skipsRows(ScanRequestOrBuilder scan) {
-        return scan.getOffset() != 0 || !scan.getDelimiter().isEmpty();
     }
 
     /** The keys, for calls that would ignore a limit, too. */

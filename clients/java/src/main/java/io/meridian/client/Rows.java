@@ -40,8 +40,6 @@ record Rows<K>(Calls calls, String name, Function<ByteString, K> keys, Session s
     private static final int KEYS_MAX = 1000;
     /** The most rows in one answer. */
     private static final int PAGE_ROWS_MAX = 10_000;
-    /** The feature level from which an increment can have a TTL. */
-    static final int LEVEL_OF_INCREMENT_TTL = 5;
 
     Rows<K> with(Session other, Duration time) {
         return new Rows<>(calls, name, keys, other, time);
@@ -104,13 +102,6 @@ record Rows<K>(Calls calls, String name, Function<ByteString, K> keys, Session s
         read.report.accept(info);
     }
 
-    /** Refuses the answer of a node that has ignored {@link Read#snapshot}. */
-    static void checkSnapshot(Read read, List<ReadInfo> infos) {
-        if (read.needsSnapshot() && !infos.isEmpty() && !infos.get(0).getOneMoment()) {
-            throw Errors.of("VERSION_MISMATCH", "a read with a snapshot needs nodes of release 0.8 or later");
-        }
-    }
-
     CompletableFuture<GetReply> get(Plan plan, ByteString key, Read read) {
         var get = GetRequest.newBuilder().setKeyspace(name).setKey(key).setOptions(options(read));
         return calls.reader.get(plan, get.build(), mapVersion()).thenApply(answer -> {
@@ -141,7 +132,6 @@ record Rows<K>(Calls calls, String name, Function<ByteString, K> keys, Session s
         asked.forEach(index -> get.addKeys(all.get(index)));
         return calls.reader.getMany(plan, get.build()).thenCompose(answer -> {
             BatchGetReply reply = answer.reply().getBatchGet();
-            checkSnapshot(read, List.of(reply.getItems(0).getRead()));
             Read rest = reply.getUnansweredCount() > 0 ? read.separateMoments().pieced() : read;
 
             for (int at = 0; at < asked.size(); at++) {
@@ -191,7 +181,6 @@ record Rows<K>(Calls calls, String name, Function<ByteString, K> keys, Session s
                 .setOptions(options(read));
         return calls.reader.count(plan, count.build(), mapVersion()).thenApply(answer -> {
             Reply reply = answer.reply();
-            checkSnapshot(read, reply.getCount().getReadsList());
             reply.getCount().getReadsList().forEach(info -> observe(read, info, answer.named()));
             return reply.getCount().getCount();
         });
@@ -216,7 +205,6 @@ record Rows<K>(Calls calls, String name, Function<ByteString, K> keys, Session s
             Function<WriteSession, Request.Builder> request) {
         long bytes = 0;
         boolean returnsRows = false;
-        boolean needsLevel = false;
         for (Write<K> write : writes) {
             if (write.leaseCluster != null && cluster().differsFrom(write.leaseCluster)) {
                 MeridianException refusal = cluster().refusal("the lease", write.leaseCluster);
@@ -224,14 +212,8 @@ record Rows<K>(Calls calls, String name, Function<ByteString, K> keys, Session s
             }
             bytes += write.item.getSerializedSize();
             returnsRows |= Write.returnsRow(write.item);
-            needsLevel |= write.isIncrementWithTtl();
         }
-        var outgoing = new Calls.Outgoing(bytes, returnsRows, request, mayNamePartition);
-        if (!needsLevel) {
-            return calls.write(plan, outgoing);
-        }
-        return calls.requireLevel(plan, LEVEL_OF_INCREMENT_TTL, "an increment with a TTL")
-                .thenCompose(none -> calls.write(plan, outgoing));
+        return calls.write(plan, new Calls.Outgoing(bytes, returnsRows, request, mayNamePartition));
     }
 
     CompletableFuture<List<Written<K>>> batch(Plan plan, List<Write<K>> writes) {

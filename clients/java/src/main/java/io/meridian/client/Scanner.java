@@ -22,8 +22,6 @@ import java.util.concurrent.CompletableFuture;
  * request to the rest of the range, and sends it to the node that has those rows.
  */
 final class Scanner {
-    /** The feature level from which a scan can have an offset or a delimiter. */
-    private static final int LEVEL_OF_OFFSETS = 6;
     /** The highest limit of a scan that names its partition: one page. */
     private static final int SHORT_SCAN_ROWS = 1000;
     /** A scan asks this many partitions by itself. A node reads the rest, because it can do so in parallel. */
@@ -51,13 +49,7 @@ final class Scanner {
 
     /** Reads a page, and moves the request on to the next one. */
     CompletableFuture<ScanPage> next(Plan plan) {
-        ScanRequest request = request();
-        if (!Range.skipsRows(scan)) {
-            return send(plan, request);
-        }
-        return rows.calls()
-                .requireLevelToRead(plan, LEVEL_OF_OFFSETS, "a scan with an offset or a delimiter")
-                .thenCompose(none -> send(plan, request));
+        return send(plan, request());
     }
 
     /** A stream of the remaining pages, each for {@link #accept}. Null if no link is up. */
@@ -94,7 +86,6 @@ final class Scanner {
         long mapVersion = isShort() ? rows.mapVersion() : Reader.UNROUTED;
         return rows.calls().reader.scan(plan, request, lastKey, mapVersion).thenCompose(answer -> {
             ScanPage page = ScanPage.of(answer.reply().getScan());
-            Rows.checkSnapshot(read, page.reply().getReadsList());
 
             boolean mayHaveRest = answer.named() != null && page.rows().size() < scan.getLimit();
             KeyRange rest = mayHaveRest ? unanswered(page) : null;

@@ -64,9 +64,6 @@ public final class Transaction {
     /** A transaction that has not written takes a snapshot when this many runs have lost in a check. */
     private static final int LOSSES_MAX = 2;
 
-    /** Below this feature level, a later write can still get a version before the time of a snapshot. */
-    private static final int LEVEL_OF_SNAPSHOTS = 3;
-
     private static final long SNAPSHOT_MAX = Duration.ofSeconds(2).toNanos();
     /** Another run needs as much time as the last one took, but no more than this. */
     private static final long RUN_RESERVE_MAX = Duration.ofMillis(125).toNanos();
@@ -90,7 +87,6 @@ public final class Transaction {
         int retryPinAt;
 
         boolean hasWritten;
-        boolean avoidsSnapshots;
         /** The last row or range that has changed, for people. */
         String changed = "a row";
 
@@ -125,10 +121,8 @@ public final class Transaction {
     private final Calls calls;
     private final Plan plan;
     private final Past past;
-    /** The feature level before the first read. Nodes of release 0.4 name none: 0. */
-    private final int level;
 
-    private final Reads reads;
+    private final Reads reads = new Reads();
     private final NavigableMap<Place, BatchItem> writes = new TreeMap<>(ORDER);
     private final List<RowCheck> required = new ArrayList<>();
     /** The rows at which another transaction had its turn. */
@@ -138,13 +132,9 @@ public final class Transaction {
     private Place anchor;
 
     private Rank anchorRank = Rank.NONE;
-    private boolean hasIncrementWithTtl;
     private Session session;
     /** The time of the snapshot from which the run reads, or 0. */
     private long pinned;
-
-    /** Whether a scan has brought no checks. The run can neither verify its reads then, nor commit. */
-    private boolean lacksChecks;
 
     private long checksSent;
     private boolean isConflict;
@@ -157,8 +147,6 @@ public final class Transaction {
         this.calls = calls;
         this.plan = plan;
         this.past = past;
-        level = calls.knownLevel(Reads.LEVEL_OF_EPOCHS);
-        reads = new Reads(level);
     }
 
     static <T> T run(Calls calls, Plan plan, Function<Transaction, T> body) {
@@ -277,7 +265,7 @@ public final class Transaction {
         Rows<ByteString> source = leaders(keyspace.name());
         var scanner = new Scanner(source, scan, read);
         do {
-            ScanPage page = await(() -> nextPage(scanner));
+            ScanPage page = await(() -> scanner.next(plan));
             reads.addPage(page.reply(), pinned);
             page.rows().forEach(row -> rows.put(row.key(), row));
         } while (scanner.hasMore());
@@ -289,19 +277,6 @@ public final class Transaction {
                 .limit(limit)
                 .map(keyspace.rows::withTypedKey)
                 .toList();
-    }
-
-    /** A node of release 0.4 refuses to give checks for a scan of a snapshot. A run that only reads needs none. */
-    private CompletableFuture<ScanPage> nextPage(Scanner scanner) {
-        return scanner.next(plan).exceptionallyCompose(thrown -> {
-            MeridianException error = Errors.unwrap(thrown);
-            if (pinned == 0 || !error.details().getField().equals("with_checks")) {
-                throw error;
-            }
-            lacksChecks = true;
-            scanner.scan.setWithChecks(false);
-            return scanner.next(plan);
-        });
     }
 
     private List<Map.Entry<Place, BatchItem>> writesIn(String keyspace, KeyRange range) {
@@ -356,7 +331,6 @@ public final class Transaction {
             anchor = at;
             anchorRank = rank;
         }
-        hasIncrementWithTtl |= write.isIncrementWithTtl();
         past.hasWritten = true;
     }
 
@@ -535,8 +509,7 @@ public final class Transaction {
     /** Lets the run read from a snapshot. Rows that are unchanged after the snapshot was taken are the same in it. */
     private void pin() {
         pinned = 0;
-        boolean isLevelTooLow = level != 0 && level < LEVEL_OF_SNAPSHOTS;
-        if (isLevelTooLow || past.avoidsSnapshots || past.losses < past.retryPinAt) {
+        if (past.losses < past.retryPinAt) {
             return;
         }
         pinned = await(this::snapshot);
@@ -564,9 +537,8 @@ public final class Transaction {
                 .setAtomic(true)
                 .setTransaction(reads.addChecks(TransactRequest.newBuilder(), pinned != 0, leftOut));
         var request = Request.newBuilder().setWrite(batch);
-        TransactReply reply = lacksChecks
-                ? TransactReply.getDefaultInstance()
-                : await(() -> calls.verify(plan, request)).getBatch().getTransaction();
+        TransactReply reply =
+                await(() -> calls.verify(plan, request)).getBatch().getTransaction();
         if (!past.hasHeld(batch.getTransaction(), reply)) {
             past.losses++;
             isConflict = true;
@@ -579,9 +551,6 @@ public final class Transaction {
         var batch = BatchRequest.newBuilder().setAtomic(true).setTransaction(transaction);
         if (writes.isEmpty()) {
             return await(() -> calls.verify(plan, Request.newBuilder().setWrite(batch)));
-        }
-        if (hasIncrementWithTtl) {
-            await(() -> calls.requireLevel(plan, Rows.LEVEL_OF_INCREMENT_TTL, "an increment with a TTL"));
         }
         batch.setKeyspace(anchor.keyspace());
         var outgoing = new Calls.Outgoing(
@@ -598,10 +567,6 @@ public final class Transaction {
         }
         if (writes.isEmpty() && required.isEmpty()) {
             return true;
-        }
-        if (lacksChecks) {
-            past.avoidsSnapshots = true;
-            return false;
         }
         for (Place at : taken) {
             if (yields && writes.containsKey(at)) {

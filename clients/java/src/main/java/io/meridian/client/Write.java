@@ -105,7 +105,7 @@ public final class Write<K> {
 
     /**
      * Makes the row expire after this time, unless it is written again. An increment sets the time only if the row does not
-     * expire yet, and needs feature level 5.
+     * expire yet.
      */
     public Write<K> ttl(Duration ttl) {
         if (item.hasIncrement()) {
@@ -146,10 +146,6 @@ public final class Write<K> {
         return item.getPut().getReturnPrevious()
                 || item.getDelete().getReturnPrevious()
                 || item.getIncrement().getReturnPrevious();
-    }
-
-    boolean isIncrementWithTtl() {
-        return item.getIncrement().getTtlMs() != 0;
     }
 
     boolean hasCondition() {

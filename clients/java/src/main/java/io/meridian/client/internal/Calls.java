@@ -205,52 +205,9 @@ public final class Calls {
                 });
     }
 
-    /**
-     * The feature level that the home node has last named, or 0. If it is below {@code wanted}, the node is asked again in
-     * the background, so that later calls learn of an upgrade.
-     */
-    public int knownLevel(int wanted) {
-        Link home = nodes.home();
-        if (home == null) {
-            return 0;
-        }
-        int level = home.greeting.getFeatureLevel();
-        if (level < wanted) {
-            home.pingSoon();
-        }
-        return level;
-    }
-
-    /** Fails with VERSION_MISMATCH unless the cluster has a feature level. An older node would ignore the feature. */
-    public CompletableFuture<?> requireLevelToRead(Plan plan, int level, String feature) {
-        Link home = nodes.home();
-        if (home != null && home.greeting.getFeatureLevel() >= level) {
-            return CompletableFuture.completedFuture(null);
-        }
-        return retry(
-                plan,
-                link -> within(plan, link.ping(Duration.ofNanos(plan.left()))).thenAccept(reply -> {
-                    if (reply.getFeatureLevel() < level) {
-                        throw Errors.of(
-                                "VERSION_MISMATCH",
-                                feature + " needs feature level " + level
-                                        + ": upgrade all nodes, then run `meridian cluster upgrade`");
-                    }
-                }));
-    }
-
-    /** The same, with the outcome of an unsent write. */
-    public CompletableFuture<?> requireLevel(Plan plan, int level, String feature) {
-        return unapplied(requireLevelToRead(plan, level, feature));
-    }
-
     /** Retries a step that a write needs first. */
     private <T> CompletableFuture<T> beforeWrite(Plan plan, Function<Link, CompletableFuture<T>> step) {
-        return unapplied(retry(plan, link -> within(plan, step.apply(link))));
-    }
-
-    private static <T> CompletableFuture<T> unapplied(CompletableFuture<T> step) {
-        return step.exceptionally(thrown -> {
+        return retry(plan, link -> within(plan, step.apply(link))).exceptionally(thrown -> {
             throw Errors.with(Errors.unwrap(thrown), Outcome.NOT_APPLIED);
         });
     }

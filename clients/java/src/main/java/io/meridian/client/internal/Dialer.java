@@ -90,8 +90,7 @@ final class Dialer {
             close(link);
         }
         try {
-            link.ping(patience).join();
-            nodes.identity.check(link, patience.toNanos());
+            nodes.identity.check(address, link.ping(patience).join());
         } catch (RuntimeException failure) {
             close(link);
             throw Errors.unwrap(failure);
@@ -148,7 +147,7 @@ final class Dialer {
     private static int weight(MeridianException error) {
         if (!Errors.isBrief(error)) {
             return 3;
-        } else if (Errors.isMismatch(error)) {
+        } else if (Errors.isMismatch(error) || Errors.isBehind(error)) {
             return 2;
         }
         return Errors.isTimeout(error) ? 0 : 1;

@@ -122,9 +122,18 @@ public final class Errors {
         return KINDS_OF_NODES.contains(error.kind()) || isMismatch(error);
     }
 
+    /**
+     * Whether a greeting has named too low a feature level. Calls retry, because the node's map may be stale, or the cluster
+     * may be about to raise its level.
+     */
+    static boolean isBehind(MeridianException error) {
+        return error.kind().equals("VERSION_MISMATCH") && error.retryAfter().isPositive();
+    }
+
     /** Whether the error usually passes within the time of a call. A full disk does not. */
     public static boolean isBrief(MeridianException error) {
         return blamesNode(error)
+                || isBehind(error)
                 || Set.of("OVERLOADED", "RATE_LIMITED", "ROW_LOCKED").contains(error.kind())
                 || error.kind().equals("UNAUTHENTICATED") && !refusesToken(error);
     }
@@ -138,7 +147,8 @@ public final class Errors {
     public static MeridianException ofStatus(String address, Throwable thrown) {
         Status status = Status.fromThrowable(thrown);
         if (status.getCode() == Status.Code.UNIMPLEMENTED) {
-            return of("VERSION_MISMATCH", address + " is no node of Meridian 0.4 or newer");
+            String advice = "check the address and any proxy, or upgrade the node";
+            return of("VERSION_MISMATCH", address + " lacks a method of Meridian's API: " + advice);
         }
         String kind = switch (status.getCode()) {
             case DEADLINE_EXCEEDED -> "DEADLINE_EXCEEDED";

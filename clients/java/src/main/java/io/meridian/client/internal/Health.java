@@ -15,10 +15,6 @@ final class Health {
 
     private static final long SILENCE_MAX = Duration.ofMillis(1500).toNanos();
     private static final long ROUND_TRIP_MAX = Duration.ofSeconds(2).toNanos();
-    /** A node without heartbeats is silent while it receives requests. It gets a second for this many bytes. */
-    private static final long UPLOAD_BYTES_PER_SECOND = 64 << 10;
-
-    private static final long UPLOAD_MAX = Duration.ofMinutes(1).toNanos();
 
     /** The number of bytes that have arrived. */
     final AtomicLong received = new AtomicLong();
@@ -55,8 +51,7 @@ final class Health {
         return isSilent;
     }
 
-    /** {@code uploadBytes} is the size of the requests that may be on their way without a heartbeat that shows it. */
-    void tick(long elapsed, boolean hasAttempts, long uploadBytes) {
+    void tick(long elapsed, boolean hasAttempts) {
         long now = received.get();
         if (now == receivedAtTick && (hasAttempts || isOwed())) {
             // A late tick means that this process was paused, which is not the fault of the node.
@@ -65,7 +60,6 @@ final class Health {
             silence = 0;
         }
         receivedAtTick = now;
-        long upload = Math.min(uploadBytes * 1_000_000_000 / UPLOAD_BYTES_PER_SECOND, UPLOAD_MAX);
-        isSilent = silence >= SILENCE_MAX + 3 * roundTrip() + upload;
+        isSilent = silence >= SILENCE_MAX + 3 * roundTrip();
     }
 }

@@ -4,20 +4,18 @@ import io.grpc.CallOptions;
 import io.grpc.Channel;
 import io.grpc.ClientCall;
 import io.grpc.ClientInterceptor;
-import io.grpc.Context;
 import io.grpc.Metadata;
 import io.grpc.MethodDescriptor;
-import io.grpc.StatusRuntimeException;
 import io.grpc.stub.MetadataUtils;
 import io.meridian.client.MeridianException;
-import io.meridian.v1.TopologyGrpc;
-import io.meridian.v1.WatchRequest;
-import java.util.NoSuchElementException;
-import java.util.concurrent.TimeUnit;
+import io.meridian.v1.ListEndpointsReply;
 import java.util.concurrent.atomic.AtomicReference;
 
 /** The cluster that a client belongs to. As an interceptor, it names the cluster in each call. */
 public final class Identity implements ClientInterceptor {
+    /** The lowest feature level of a cluster that this library can use. Below it, nodes would ignore parts of requests. */
+    private static final int LEVEL_MIN = 8;
+
     private static final Metadata.Key<String> HEADER =
             Metadata.Key.of("meridian-cluster", Metadata.ASCII_STRING_MARSHALLER);
 
@@ -32,9 +30,9 @@ public final class Identity implements ClientInterceptor {
         return id.get();
     }
 
-    /** Whether another client is known to belong to another cluster. The id is empty if the nodes have named none. */
+    /** Whether another client belongs to another cluster. */
     public boolean differsFrom(Identity other) {
-        return !id().equals(other.id()) && !id().isEmpty() && !other.id().isEmpty();
+        return !id().equals(other.id());
     }
 
     /** The error for a keyspace, lease or lock that a client of another cluster has made. */
@@ -51,29 +49,19 @@ public final class Identity implements ClientInterceptor {
         return MetadataUtils.newAttachHeadersInterceptor(headers).interceptCall(method, options, next);
     }
 
-    /** Throws unless the node of a new link belongs to the cluster. It may block for {@code limit}. */
-    void check(Link link, long limit) {
-        String theirs = link.greeting.getClusterId().isEmpty() ? idInMap(link, limit) : link.greeting.getClusterId();
+    /** Throws unless a greeting names the cluster, and a feature level that this library can use. */
+    void check(String address, ListEndpointsReply greeting) {
+        int level = greeting.getFeatureLevel();
+        if (level < LEVEL_MIN) {
+            String problem = address + " has feature level " + level + ", and this library needs " + LEVEL_MIN;
+            String advice = "upgrade all nodes, then run `meridian cluster upgrade`";
+            throw Errors.passing("VERSION_MISMATCH", problem + ": " + advice);
+        }
+
+        String theirs = greeting.getClusterId();
         id.compareAndSet(null, theirs);
         if (!theirs.equals(id())) {
-            throw Errors.of("CLUSTER_MISMATCH", link.address + " belongs to cluster " + theirs + ", not to " + id());
-        }
-    }
-
-    /** A node of release 0.4 names its cluster only in the map. */
-    private static String idInMap(Link link, long limit) {
-        Context.CancellableContext call = Context.ROOT.withCancellation();
-        Context outer = call.attach();
-        try {
-            return TopologyGrpc.newBlockingStub(link.channel)
-                    .withDeadlineAfter(limit, TimeUnit.NANOSECONDS)
-                    .watch(WatchRequest.newBuilder().setParts(true).build())
-                    .next()
-                    .getClusterId();
-        } catch (StatusRuntimeException | NoSuchElementException ended) {
-            throw Errors.ofStatus(link.address, ended);
-        } finally {
-            call.detachAndCancel(outer, null);
+            throw Errors.of("CLUSTER_MISMATCH", address + " belongs to cluster " + theirs + ", not to " + id());
         }
     }
 }

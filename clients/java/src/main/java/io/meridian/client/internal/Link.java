@@ -282,16 +282,14 @@ public final class Link {
         if (end.isDone()) {
             return;
         }
-        Pipeline.Load load = pipeline.sweep();
-        long oldest = Math.max(load.oldest(), sweepUnaries());
+        long oldest = Math.max(pipeline.sweep(), sweepUnaries());
         if (!hasAttempts() && (isRetired.get() || isDraining && streams.get() == 0)) {
             close("is not needed any more");
             return;
         }
         long now = System.nanoTime();
         boolean wasSilent = health.isSilent();
-        // A node of release 0.4 names no feature level, and sends no heartbeats.
-        health.tick(now - since, hasAttempts(), greeting.getFeatureLevel() == 0 ? load.sentBytes() : 0);
+        health.tick(now - since, hasAttempts());
         boolean needsPing = wantsPing || Math.max(oldest, health.silence()) >= PING_AFTER;
         if (needsPing && !isPinging && now - pinged >= PING_AFTER) {
             pingAndJudge();

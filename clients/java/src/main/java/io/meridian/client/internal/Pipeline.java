@@ -40,9 +40,6 @@ final class Pipeline {
 
     private static final Metadata.Key<String> HEARTBEATS = Link.header("meridian-heartbeats");
 
-    /** The age of the oldest attempt in nanoseconds, and the size of those that were sent. */
-    record Load(long oldest, long sentBytes) {}
-
     /** A request that waits for its answer. */
     private static final class Attempt extends CompletableFuture<Reply> {
         final long began = System.nanoTime();
@@ -238,11 +235,10 @@ final class Pipeline {
         }
     }
 
-    /** Fails the attempts that are late, cancelled, or on a link that has ended. Returns the load of the others. */
-    Load sweep() {
+    /** Fails the attempts that are late, cancelled, or on a link that has ended. Returns the age of the oldest other one. */
+    long sweep() {
         List<Attempt> failed = new ArrayList<>();
         long oldest = 0;
-        long sentBytes = 0;
         MeridianException ended;
         synchronized (this) {
             ended = link.end.getNow(null);
@@ -255,7 +251,6 @@ final class Pipeline {
                     failed.add(one);
                 } else {
                     oldest = Math.max(oldest, now - one.began);
-                    sentBytes += one.isSent ? one.bytes : 0;
                 }
             }
         }
@@ -263,7 +258,7 @@ final class Pipeline {
             // The hooks of calls must not delay the verdict on the link.
             Threads.EVENTS.execute(() -> fail(failed, ended));
         }
-        return new Load(oldest, sentBytes);
+        return oldest;
     }
 
     private void fail(List<Attempt> attempts, MeridianException ended) {

@@ -26,7 +26,7 @@ import java.util.concurrent.atomic.AtomicLong;
  * <p>The windows of flow control need no setting: they begin at 1 MiB, and gRPC raises them on a long link.
  */
 final class Sockets {
-    /** The largest answer is a batch of gets, or the changes of one transaction from a node of release 0.4. */
+    /** The largest answer is a batch of gets. */
     private static final int ANSWER_BYTES_MAX = 64 << 20;
     /** The time for channels to close before their threads end. */
     private static final long CLOSE_AFTER = Duration.ofSeconds(1).toNanos();

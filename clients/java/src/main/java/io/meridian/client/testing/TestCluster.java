@@ -104,8 +104,7 @@ public final class TestCluster implements AutoCloseable {
 
         String answer = nextLine();
         if (!answer.equals("ok")) {
-            throw new IllegalStateException(
-                    answer.isEmpty() ? "the cluster does not answer; is `meridian` older than 0.7?" : answer);
+            throw new IllegalStateException(answer.isEmpty() ? "the cluster does not answer" : answer);
         }
     }
 

@@ -39,7 +39,7 @@ public final class Table {
         public final LeaderRange led;
         /** Null if no leader is known. */
         public final String leader;
-        /** Null unless all are known. A node of release 0.5 names only members that lead some partition. */
+        /** Null unless all are known. A replica may have moved between the two requests of the fetch. */
         public final List<String> members;
 
         public final AtomicReference<Ranking> ranking = new AtomicReference<>();

@@ -46,7 +46,7 @@ public record Security(String caPem, Path caFile, String tlsName) {
 
     private static ChannelCredentials trustingPem(String field, String source, String text) {
         try {
-            var pem = new ByteArrayInputStream(Tokens.onlyAscii(text).getBytes(StandardCharsets.US_ASCII));
+            var pem = new ByteArrayInputStream(Tokens.strip(text).getBytes(StandardCharsets.UTF_8));
             var authorities =
                     java.security.cert.CertificateFactory.getInstance("X.509").generateCertificates(pem);
             if (!authorities.isEmpty()) {
@@ -56,7 +56,8 @@ public record Security(String caPem, Path caFile, String tlsName) {
             }
             throw new CertificateException("it is empty");
         } catch (CertificateException error) {
-            throw Errors.invalid(field, source + " has no certificate in PEM format: " + error.getMessage());
+            throw Errors.invalid(
+                    field, source + " has no certificate in PEM format; save it as UTF-8: " + error.getMessage());
         }
     }
 

@@ -68,25 +68,27 @@ public final class Tokens {
         if (text == null) {
             return new Token(null, null);
         }
-        Matcher parts = TOKEN.matcher(onlyAscii(text).strip());
+        Matcher parts = TOKEN.matcher(strip(text));
         if (!parts.matches()) {
-            throw Errors.invalid("token", "this is no token: it must have the form mrd1.ID.SECRET.PIN");
+            throw Errors.invalid(
+                    "token", "this is no token: it must have the form mrd1.ID.SECRET.PIN; save a file as UTF-8");
         }
         return new Token(parts.group(), parts.group(1));
     }
 
-    /** Editors may have saved a file with a byte order mark, or as UTF-16. */
-    static String onlyAscii(String text) {
-        return text.replaceAll("[^\\x01-\\x7f]", "");
+    /** Removes the white space around a token or PEM text. Java's decoders leave a byte-order mark in the text. */
+    static String strip(String text) {
+        return text.replaceFirst("^\uFEFF", "").strip();
     }
 
+    /** Reads a file of UTF-8. Invalid bytes become U+FFFD, which no token or certificate has. */
     static String readText(String field, Path path) {
         try (var file = Files.newInputStream(path)) {
             byte[] bytes = file.readNBytes(FILE_BYTES_MAX + 1);
             if (bytes.length > FILE_BYTES_MAX) {
                 throw Errors.invalid(field, path + " is larger than " + (FILE_BYTES_MAX >> 20) + " MiB");
             }
-            return new String(bytes, StandardCharsets.ISO_8859_1);
+            return new String(bytes, StandardCharsets.UTF_8);
         } catch (IOException error) {
             throw Errors.invalid(field, error.toString());
         }

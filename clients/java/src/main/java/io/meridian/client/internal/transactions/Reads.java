@@ -22,12 +22,6 @@ import java.util.Map;
  * and whose version is not above the proved time, was the same at that moment. So it needs no check.
  */
 public final class Reads {
-    /**
-     * A node of release 0.4 states the epoch of its map, which learns of a merge later than the rows do. Only this feature
-     * level excludes such nodes. Below it, no version proves a read.
-     */
-    public static final int LEVEL_OF_EPOCHS = 5;
-
     /** The key of a row in its keyspace. */
     public record Place(String keyspace, ByteString key) {}
 
@@ -44,13 +38,7 @@ public final class Reads {
     /** The times that were seen since the last proof. */
     private final Map<Clock, Long> seen = new HashMap<>();
 
-    private final boolean trustsEpochs;
     private boolean isProved = true;
-
-    /** For a cluster that had this feature level before the first read. */
-    public Reads(int level) {
-        trustsEpochs = level >= LEVEL_OF_EPOCHS;
-    }
 
     /** Null if the row was not read. */
     public GetReply get(Place at) {
@@ -93,7 +81,7 @@ public final class Reads {
     /** Notes a result that has not changed after the partition time {@code changed}. */
     private void note(ReadInfo info, long changed) {
         var clock = new Clock(info);
-        isProved &= trustsEpochs && changed <= proved.getOrDefault(clock, -1L);
+        isProved &= changed <= proved.getOrDefault(clock, -1L);
         // A transaction that holds locks can still write with a version below the time of this read.
         if (!info.getHasLocks()) {
             seen.merge(clock, timeOf(info), Math::max);
@@ -122,7 +110,6 @@ public final class Reads {
      */
     public boolean mayLeaveOut(Place lastGet) {
         return lastGet != null
-                && trustsEpochs
                 && rows.entrySet().stream()
                         .allMatch(read ->
                                 read.getValue().hasRow() || read.getKey().equals(lastGet))
