@@ -15,7 +15,7 @@ steps_for() {
 
     # These layers decide whether a row survives, which only faults can show.
     case $1 in
-        src/raft/* | src/log/* | src/kv/* | src/node/* | src/placement/*) echo simulation ignored-tests:crashes ;;
+        src/raft/* | src/log/* | src/kv/* | src/node/* | src/map/* | src/placement/*) echo simulation ignored-tests:crashes ;;
     esac
 
     case $1 in

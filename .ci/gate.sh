@@ -13,7 +13,7 @@ is_new_clone=false
 gate_steps() {
     local linters=(format generated runner scripts alerts manual clippy client-packages client-linters go-vet)
     # The layers of the server and the client. The tools `backup`, `cli`, `drill` and `proof` are left to `all`.
-    local layers=(base client env etcd faults kv log node placement proto raft server service telemetry tls transport)
+    local layers=(base client env etcd faults kv log map node placement proto raft server service telemetry tls transport)
     local sample=(ignored-tests:crashes simulation:sample conformance:sample)
 
     printf '%s\n' programs dependencies build quick-tests new-user "${linters[@]}" "${sample[@]}"

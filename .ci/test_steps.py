@@ -253,7 +253,7 @@ class Changed(WithRealOrder):
         self.assertEqual(self.chosen(), {"format", "clippy", "quick-tests", "unit-tests:kv:log", *faults})
 
     def test_only_the_layers_that_keep_rows_choose_the_tests_with_faults(self) -> None:
-        for layer in "raft", "log", "kv", "node", "placement", "tls", "cli":
+        for layer in "raft", "log", "kv", "node", "map", "placement", "tls", "cli":
             self.edit(f"src/{layer}/lib.rs")
             faults = self.chosen() & {"simulation", "ignored-tests:crashes"}
             self.assertEqual(len(faults), 0 if layer in ("tls", "cli") else 2, layer)

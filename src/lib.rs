@@ -42,6 +42,7 @@
 //! | | [`node`] | one process: its replicas, and its part in the placement driver |
 //! | 2 | [`raft`], [`log`], [`transport`] | consensus with openraft; the log on disk; messages between nodes |
 //! | 1 | [`kv`], [`placement`] | the state that a partition replicates; the state of the placement driver, and its plans |
+//! | | [`map`] | nodes, keyspaces, partitions and users; a client compiles only this part of layer 1 |
 //! | 0 | [`key`], [`error`], [`mod@env`] | basic types; errors; clocks, random numbers and tasks |
 //! | | [`feature`] | which formats the nodes may write during an upgrade |
 //! | | [`proto`], [`telemetry`] | messages of the API, and operations; metrics and log lines |
@@ -73,7 +74,7 @@
 //! # Invariants
 //!
 //! 1. At any time, at most one group can acknowledge writes for a key.
-//! 2. The partitions of a keyspace cover it without gap or overlap ([`placement::Map::check`]).
+//! 2. The partitions of a keyspace cover it without gap or overlap ([`map::Map::check`]).
 //! 3. An acknowledged write survives the loss of any minority of the disks, and a crash of all nodes. (Nodes that keep
 //!    no data on disk count as lost when they stop.)
 //! 4. A write is applied once. If it is repeated, the client gets the first reply again.
@@ -97,6 +98,8 @@ pub use meridian_tls as tls;
 // Layer 1: pure logic.
 #[cfg(feature = "server")]
 pub use meridian_kv as kv;
+pub use meridian_map as map;
+#[cfg(feature = "server")]
 pub use meridian_placement as placement;
 // Layer 2: consensus, disk and network.
 #[cfg(feature = "server")]

@@ -81,7 +81,7 @@ END
 # tests/manual/packages.sh compiles these crates.
 make_crates() {
   cargo package --quiet --locked --allow-dirty --no-verify --target-dir "$DIR/crates" \
-    --package=meridian-{base,env,placement,proto,tls,kv-client}
+    --package=meridian-{base,env,map,proto,tls,kv-client}
   mv "$DIR"/crates/package/*.crate "$NEW"
 }
 

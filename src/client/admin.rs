@@ -65,7 +65,7 @@ impl Admin {
 
     /// The map of this client.
     #[doc(hidden)]
-    pub fn map(&self) -> std::sync::Arc<meridian_placement::Map> {
+    pub fn map(&self) -> std::sync::Arc<meridian_map::Map> {
         self.client.router().caller().routing().map()
     }
 

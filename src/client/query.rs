@@ -12,7 +12,7 @@ use meridian_base::{
     error::{Error, ErrorKind},
     key::{KeyKind, KeyspaceId, Layout, PartitionId, Span, Tokens, integer_key, integer_of_key, printable, successor},
 };
-use meridian_placement::Map;
+use meridian_map::Map;
 use meridian_proto::{
     op::{self, Op, Rows},
     v1,

@@ -15,7 +15,7 @@ use meridian_base::{
     feature::Level,
     key::{Epoch, KeyKind, KeyspaceId, Layout, NodeId, PartitionId, Replica, ReplicaId, Span},
 };
-use meridian_placement::{ChunkedMap, DeltaResult, Keyspace, Map, MapDelta, Node, Partition, Phase, Standing};
+use meridian_map::{ChunkedMap, DeltaResult, Keyspace, Map, MapDelta, Node, Partition, Phase, Standing};
 use meridian_proto::v1;
 use parking_lot::{Mutex, RwLock};
 use std::{
@@ -221,7 +221,7 @@ fn hint_of(partition: &v1::Partition, map_version: u64) -> Hint {
 fn delta_of(update: v1::TopologyUpdate, from_version: u64) -> MapDelta {
     MapDelta {
         history_ms: BTreeMap::new(),
-        policies: meridian_placement::policies::Policies::of_client(update.last_recovery_version),
+        policies: meridian_map::policies::Policies::of_client(update.last_recovery_version),
         cluster_id: update.cluster_id,
         from_version: (!update.full).then_some(from_version),
         to_version: update.map_version,

@@ -21,9 +21,10 @@ pub use encoding::{decode_answer, encode_answer};
 
 use super::{
     access::{SetRole, SetUser},
-    backups::{BeginEmpty, MarkKeyspace, ReportBackup},
+    backups::{MarkKeyspace, ReportBackup},
     ended::Sweep,
     map::{Keyspace, Standing},
+    messages::BeginEmpty,
     policies::{Dropped, SetQuota},
     store_names::RetireStore,
 };
@@ -188,7 +189,7 @@ pub enum Command {
     /// Notes the revision of a store of etcd's API before it is dropped.
     #[serde(skip)]
     RetireStore(RetireStore),
-    /// Sets the [zones](crate::leader_zones) in which a keyspace is led. If the keyspace was dropped meanwhile, the answer
+    /// Sets the [zones](meridian_map::leader_zones) in which a keyspace is led. If the keyspace was dropped meanwhile, the answer
     /// is [`Reply::KeyspaceDropped`].
     #[serde(skip)]
     SetLeaderZones {

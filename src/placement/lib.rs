@@ -15,21 +15,16 @@
 //!
 //! | question | where |
 //! |---|---|
-//! | Which partition holds a key? | [`map`] |
-//! | Which replicas does a partition have, and which should it have? | [`partition`] |
+//! | What does the map hold? | [`map`] |
 //! | What can be asked of the driver, and what happens then? | [`command`], [`state`] |
 //! | Where is a split planned? A merge? A repair? A move of load? | [`planner`]: `splits`, `merges`, `members`, `balancer` |
 //! | Which nodes are short of CPU, link or disk? | [`pressure`] |
 //! | Which nodes should hold a new partition? | [`ring`] |
-//! | In which zones should a keyspace be led? | [`leader_zones`] |
 //! | Why was something decided? | [`decisions`] |
 //! | What is wrong with the cluster? | [`diagnosis`] |
 //! | Can this node be drained or removed? | `standing` |
 //! | How does a partition continue without its quorum? | [`recovery`] |
-//! | When was the last backup? Which keyspaces lack rows? | [`backups`] |
-//! | With which revision does a store of etcd's API begin? | [`store_names`] |
 //! | When do removed nodes and unused quotas leave the map? | [`ended`] |
-//! | Who may do what? | [`access`] |
 //!
 //! This module is pure: it has no clock, no randomness, no input or output. Times and outside ids are arguments.
 //!
@@ -42,9 +37,6 @@
 //! * No step of the planner leaves a partition with fewer live members above its quorum than before, unless it has
 //!   more members than it should: a user has lowered the number of replicas, or nodes have left the driver's own group.
 
-pub mod access;
-pub mod backups;
-mod codec;
 pub mod command;
 pub mod decisions;
 pub mod diagnosis;
@@ -53,26 +45,26 @@ pub mod leader_zones;
 pub mod limits;
 pub mod liveness;
 pub mod load;
-pub mod map;
 mod messages;
-pub mod partition;
 pub mod planner;
-pub mod policies;
 pub mod pressure;
 pub mod recovery;
 mod refusals;
 pub mod ring;
 mod standing;
 pub mod state;
-pub mod store_names;
+
+use meridian_map::codec;
+
+// The map is a crate of its own, because clients need nothing else of this one.
+pub use meridian_map as map;
+pub use meridian_map::{access, backups, partition, policies, store_names};
 
 pub use codec::DecodeError;
 pub use command::{Answer, Command, CreateKeyspace, RecoverPartition, Refusal, RegisterNode, Reply, SplitPoints, Step};
 pub use decisions::Decision;
 pub use liveness::{Health, Liveness};
 pub use load::{Loads, PartitionLoad};
-/// The name of [`DeltaResult`] in the first release.
-pub use map::DeltaResult as Fit;
 pub use map::{
     ChunkedMap, DeltaResult, ETCD_COPY_SUFFIX, ETCD_KEYSPACE, Keyspace, LEASES_KEYSPACE, Map, MapDelta, Node, Standing,
     etcd_keyspace, etcd_store_name, is_etcd_store, is_internal,

@@ -12,6 +12,8 @@ use meridian_base::key::{KeyKind, Layout, NodeId, Span, integer_key, position_of
 use meridian_base::words::counted;
 use std::ops::RangeInclusive;
 
+pub use meridian_map::DEFAULT_KEYSPACE;
+
 /// Most bytes of a keyspace's name.
 pub const NAME_BYTES_MAX: usize = 64;
 /// Most bytes of a cluster id or a zone.
@@ -31,7 +33,7 @@ pub const SPLIT_POINT_BYTES_MAX: usize = 1_024;
 /// Most nodes in the map, with those that have [ended](crate::ended) and not left it yet.
 pub const NODES_MAX: usize = 10_000;
 /// Most keyspaces at one time; see [`at_level`].
-pub const KEYSPACES_MAX: usize = 1_024;
+pub const KEYSPACES_MAX: usize = meridian_map::KEYSPACES_MAX / 4;
 /// Longest history of a keyspace: one day.
 pub const HISTORY_MS_MAX: u64 = 86_400_000;
 /// Most zones that a keyspace names for its leaders.
@@ -61,8 +63,6 @@ pub const TOKENS_MAX: usize = 100;
 pub const TOKEN_ID_BYTES_MAX: usize = 16;
 /// The quota with which a named store of etcd's API begins, as an etcd does. A full node would stop the writes of all its stores.
 pub const STORE_QUOTA_BYTES: u64 = 2 << 30;
-/// The keyspace that always exists.
-pub const DEFAULT_KEYSPACE: &str = "default";
 
 /// The limit of keyspaces, users or quotas in a cluster with this feature level. Each store of etcd's API needs one of each.
 #[must_use]

@@ -205,7 +205,7 @@ mod tests {
         for (answer_bytes, encoded) in [(0, "0301070500000000"), (9, "040a080301070500000000120408071009")] {
             let loads =
                 Loads([(PartitionId(7), PartitionLoad { bytes: 5, answer_bytes, ..Default::default() })].into());
-            assert_eq!(codec::hex(&loads.encode()), encoded);
+            assert_eq!(meridian_base::key::hex(&loads.encode()), encoded);
             assert_eq!(Loads::decode(&loads.encode()), Ok(loads));
         }
     }

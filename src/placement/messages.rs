@@ -10,7 +10,7 @@
 
 use super::{
     access::{SetRole, SetUser, UsersMessage},
-    backups::{BeginEmpty, MarkKeyspace, ReportBackup},
+    backups::{MarkKeyspace, ReportBackup},
     ended::{Ended, Sweep},
     policies::{Dropped, Policies, SetQuota},
     store_names::RetireStore,
@@ -38,29 +38,6 @@ pub(super) struct StateMessage {
     /// From feature level 6 on.
     #[prost(message, optional, tag = "13")]
     pub(super) ended: Option<Ended>,
-}
-
-/// A change of the map, or the whole map.
-#[derive(Clone, PartialEq, prost::Message)]
-pub(super) struct DeltaMessage {
-    #[prost(bytes = "bytes", tag = "1")]
-    pub(super) format3: Bytes,
-    #[prost(uint32, tag = "2")]
-    pub(super) feature_level: u32,
-    #[prost(bool, tag = "3")]
-    pub(super) requires_tls: bool,
-    /// All users, if any of them has changed.
-    #[prost(message, optional, tag = "10")]
-    pub(super) users: Option<UsersMessage>,
-    /// How long keyspaces remember replaced rows, by their ids. From feature level 3 on.
-    #[prost(btree_map = "uint64, uint64", tag = "11")]
-    pub(super) history_ms: BTreeMap<u64, u64>,
-    /// From feature level 3 on.
-    #[prost(message, optional, tag = "12")]
-    pub(super) policies: Option<Policies>,
-    /// From feature level 6 on.
-    #[prost(uint64, repeated, tag = "13")]
-    pub(super) nodes_removed: Vec<u64>,
 }
 
 /// A report of loads, or an answer with loads. From feature level 6 on.
@@ -129,6 +106,37 @@ pub(super) enum NewCommand {
     Sweep(Sweep),
     #[prost(message, tag = "25")]
     BeginEmpty(BeginEmpty),
+}
+
+/// Begins a partition without rows, and marks it as closed.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct BeginEmpty {
+    #[prost(uint64, tag = "1")]
+    pub(crate) partition: u64,
+    /// The epoch of the partition when this was decided.
+    #[prost(uint64, tag = "2")]
+    pub(crate) bounds: u64,
+    #[prost(uint64, tag = "3")]
+    pub(crate) members: u64,
+    /// The node of the new replica.
+    #[prost(uint64, tag = "4")]
+    pub(crate) node: u64,
+    /// A position that the lost logs cannot have reached.
+    #[prost(uint64, tag = "5")]
+    pub(crate) last_index: u64,
+    #[prost(uint64, tag = "6")]
+    pub(crate) term: u64,
+    #[prost(uint64, tag = "7")]
+    pub(crate) wall_ms: u64,
+    /// For a store of etcd's API: a revision that it cannot have reached.
+    #[prost(uint64, optional, tag = "8")]
+    pub revision: Option<u64>,
+    /// From feature level 8 on: the node has an old copy of the rows. The partition begins with these instead, and stays open.
+    #[prost(bool, tag = "9")]
+    pub has_old_copy: bool,
+    /// From feature level 8 on: the partition is split here, and only the upper half begins. The lower one still needs a recovery.
+    #[prost(bytes = "bytes", optional, tag = "10")]
+    pub split_at: Option<Bytes>,
 }
 
 /// Lets the cluster accept only encrypted connections.

@@ -23,9 +23,8 @@
 
 mod pending;
 
-pub use super::backups::BeginEmpty;
+pub use super::messages::BeginEmpty;
 use super::{
-    backups::Part,
     codec::{self, DecodeError},
     command::{RecoverPartition, Refusal},
     decisions::DecisionRecord,
@@ -34,7 +33,7 @@ use super::{
 };
 use bytes::Bytes;
 use meridian_base::feature::Level;
-use meridian_base::key::{DRIVER, Epoch, KeyspaceId, NodeId, PartitionId, Replica, ReplicaId, SEED_INDEX};
+use meridian_base::key::{DRIVER, Epoch, NodeId, PartitionId, Replica, ReplicaId, SEED_INDEX};
 use meridian_base::words::{counted, verb};
 pub use pending::Settled;
 use serde::{Deserialize, Serialize};
@@ -136,23 +135,6 @@ pub struct Survivor {
     pub held: SurveyedReplica,
     /// Latest term that any surveyed replica has seen.
     pub term: u64,
-}
-
-impl Map {
-    /// Whether a partition has lost all rows, and waits for their restore.
-    #[inline]
-    #[must_use]
-    pub fn is_closed(&self, partition: &Partition) -> bool {
-        !self.policies().incomplete.is_empty()
-            && self.closed_parts(partition.keyspace).iter().any(|part| part.span().overlaps(&partition.span))
-    }
-
-    /// The rows of the closed partitions of a keyspace.
-    #[must_use]
-    pub fn closed_parts(&self, keyspace: KeyspaceId) -> &[Part] {
-        let mark = self.keyspaces().get(&keyspace).and_then(|keyspace| self.policies().unusable(&keyspace.name));
-        mark.map_or(&[], |mark| &mark.closed)
-    }
 }
 
 impl BeginEmpty {

@@ -337,7 +337,7 @@ impl Placer {
         self.extend_in(keyspace, partition, kept, replicas, &[])
     }
 
-    /// The same for a keyspace with [zones for its leaders](crate::leader_zones). These zones get a replica first, in
+    /// The same for a keyspace with [zones for its leaders](meridian_map::leader_zones). These zones get a replica first, in
     /// their order. The preferred leader is in the first of them that has one.
     pub fn extend_in(
         &mut self,

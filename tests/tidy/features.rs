@@ -69,6 +69,14 @@ fn a_program_outside_the_workspace_gets_no_feature_that_it_would_notice() {
     }
 }
 
+/// The Python module has the same dependency, and `deploy/package/registries.sh` publishes these crates.
+#[test]
+fn a_client_compiles_no_layer_of_the_server() {
+    let build = crates(&root(), "--locked --package meridian --no-default-features --features json --edges normal");
+    let names = build.iter().filter_map(|line| line.split(' ').next()?.strip_prefix("meridian-"));
+    assert_eq!(Vec::from_iter(names), ["base", "env", "kv-client", "map", "proto", "tls"]);
+}
+
 /// `cargo install` builds only this package.
 #[test]
 fn our_own_program_has_no_debug_lines_in_release_builds() {

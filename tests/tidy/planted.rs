@@ -9,7 +9,7 @@ use std::fs;
 const VIOLATIONS: &[(&str, &str, &str)] = &[
     ("purity", "kv/lib.rs", "use std::fs::File;"),
     ("purity", "base/key.rs", "fn f() { std::thread::yield_now() }"),
-    ("purity", "placement/lib.rs", "use std::time; fn f() { time::Instant::now(); }"),
+    ("purity", "map/lib.rs", "use std::time; fn f() { time::Instant::now(); }"),
     ("purity", "placement/lib.rs", "use uuid::Uuid; fn f() { Uuid::new_v4(); }"),
     ("purity", "kv/lib.rs", "use meridian_env::Clock;"),
     ("purity", "kv/lib.rs", "struct S { #[cfg(test)] a: Map<u8, u8>,\n b: std::fs::File }"),

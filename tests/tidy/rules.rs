@@ -118,7 +118,7 @@ fn purity(file: &File<'_>) -> Vec<String> {
         "uuid::Uuid::new_v4",
         "crate::env",
     ];
-    if !["kv", "placement", "codec", "key", "error", "feature"].contains(&module(file)) {
+    if !["kv", "map", "placement", "codec", "key", "error", "feature"].contains(&module(file)) {
         return Vec::new();
     }
     faults_at(file, |path| {
@@ -173,7 +173,7 @@ fn clocks(file: &File<'_>) -> Vec<String> {
 /// Only `env/os` tells systems apart. Nodes run on any Unix, and the client's layers also on Windows.
 fn systems(file: &File<'_>) -> Vec<String> {
     const OF_LINUX: [&str; 4] = ["target_os", "\"/proc", "\"/sys/", "std::os::linux"];
-    const CLIENT_LAYERS: [&str; 6] = ["base/", "client/", "env/", "placement/", "proto/", "tls/"];
+    const CLIENT_LAYERS: [&str; 6] = ["base/", "client/", "env/", "map/", "proto/", "tls/"];
     if file.path.starts_with("env/os/") || is_test_file(file) {
         return Vec::new();
     }

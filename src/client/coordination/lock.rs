@@ -126,7 +126,7 @@ impl Client {
     /// # }
     /// ```
     pub fn lock(&self, name: impl IntoBytes, lease: &Lease) -> Lock {
-        self.keyspace(meridian_placement::limits::DEFAULT_KEYSPACE).lock(name.into_bytes(), lease)
+        self.keyspace(meridian_map::DEFAULT_KEYSPACE).lock(name.into_bytes(), lease)
     }
 
     /// Takes the lock `name` in the keyspace `default` if it is free. See [`Lock::try_once`].

@@ -29,7 +29,7 @@ use meridian_base::{
     key::NodeId,
 };
 use meridian_env as env;
-use meridian_placement::DeltaResult;
+use meridian_map::DeltaResult;
 use meridian_proto::{
     self as proto, op, stream,
     v1::{self, topology_client::TopologyClient},

@@ -28,7 +28,7 @@ use meridian_base::{
     error::{Error, ErrorKind},
     key::{PartitionId, position},
 };
-use meridian_placement::Map;
+use meridian_map::Map;
 use meridian_proto::{
     op::{Answer, Op},
     v1,

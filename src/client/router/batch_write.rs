@@ -22,7 +22,7 @@ use meridian_base::{
     error::Error,
     key::{PartitionId, printable},
 };
-use meridian_placement::Map;
+use meridian_map::Map;
 use meridian_proto::{
     op::{Answer, Op, key_of_item},
     v1::{self, batch_item, batch_item_reply},

@@ -35,7 +35,7 @@ use meridian_base::{
     key::PartitionId,
     plant::{Bug, planted},
 };
-use meridian_placement::{Map, Partition};
+use meridian_map::{Map, Partition};
 use meridian_proto::{
     op::{self, Answer, Op},
     v1,

@@ -19,7 +19,7 @@ use meridian_base::{
         token,
     },
 };
-use meridian_placement::{Keyspace, MapDelta, Node, Partition, Phase, Standing};
+use meridian_map::{Keyspace, MapDelta, Node, Partition, Phase, Standing};
 use meridian_proto::v1::{self, reply, request};
 use parking_lot::Mutex;
 use std::{

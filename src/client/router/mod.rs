@@ -72,7 +72,7 @@ use meridian_base::{
     feature::Level,
     key::{KeyKind, KeyspaceId, Layout, PartitionId, position},
 };
-use meridian_placement::{Map, map::DRIVER_KEYSPACE};
+use meridian_map::{DRIVER_KEYSPACE, Map};
 use meridian_proto::{
     op::{Answer, Op},
     v1,

@@ -20,7 +20,7 @@ use meridian_base::{
     key::{NodeId, Span},
     plant::{Bug, planted},
 };
-use meridian_placement::{Map, Partition};
+use meridian_map::{Map, Partition};
 use meridian_proto::v1::{self, Consistency};
 use tokio::time::Instant;
 

@@ -6,7 +6,7 @@ use meridian_base::{
     error::{Error, ErrorKind},
     key::{NodeId, PartitionId},
 };
-use meridian_placement::{Map, Partition};
+use meridian_map::{Map, Partition};
 use meridian_proto::{
     op::{Answer, Op, keyspace_name},
     v1,

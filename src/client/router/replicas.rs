@@ -11,7 +11,7 @@ use meridian_base::{
     error::{Error, ErrorKind},
     key::{NodeId, PartitionId},
 };
-use meridian_placement::Partition;
+use meridian_map::Partition;
 use meridian_proto::{
     op::{self, Answer, Op},
     v1,

@@ -17,7 +17,7 @@ use meridian_base::{
     error::Error,
     key::{NodeId, PartitionId},
 };
-use meridian_placement::Map;
+use meridian_map::Map;
 use meridian_proto::{
     op::{Answer, Op},
     v1,

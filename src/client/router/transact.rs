@@ -12,7 +12,7 @@ use meridian_base::{
     error::{Error, ErrorKind},
     key::{KeyspaceId, Layout, PartitionId, Span, position, position_of_token, printable, successor},
 };
-use meridian_placement::Map;
+use meridian_map::Map;
 use meridian_proto::{
     op::{self, Answer, Op},
     v1,

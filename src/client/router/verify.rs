@@ -23,7 +23,7 @@ use meridian_base::{
     error::{Error, ErrorKind},
     key::PartitionId,
 };
-use meridian_placement::Map;
+use meridian_map::Map;
 use meridian_proto::{
     op::{self, Answer, Op},
     v1::{self, condition::Must},

@@ -24,7 +24,7 @@ use meridian_base::{
     key::{Layout, Version, hex},
 };
 use meridian_env as env;
-use meridian_placement::Map;
+use meridian_map::Map;
 use meridian_proto::{
     op::{self, Answer, Op},
     v1::{self, ChangesPosition},

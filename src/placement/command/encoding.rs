@@ -2,9 +2,8 @@
 
 use super::{Answer, Command};
 use crate::{
-    backups::BeginEmpty,
     codec::{self, DecodeError},
-    messages::{self, CommandMessage, NewCommand},
+    messages::{self, BeginEmpty, CommandMessage, NewCommand},
 };
 use bytes::Bytes;
 use meridian_base::{feature::Level, key::KeyspaceId};

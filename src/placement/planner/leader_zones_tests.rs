@@ -1,7 +1,6 @@
 use crate::{
     Answer, Balancer, Command, CreateKeyspace, Health, LEASES_KEYSPACE, Liveness, Loads, MapDelta, Partition,
     PartitionLoad, Reply, SplitPoints, Standing, State,
-    codec::hex,
     diagnosis::{self, Contact, Facts, NodeFacts, View},
     planner::{
         balancer::{COOLDOWN_MS, HOLD_MS},
@@ -11,6 +10,7 @@ use crate::{
     policies::Dropped,
     state::tests::changes_nothing,
 };
+use meridian_base::key::hex;
 use meridian_base::{
     feature::Level,
     key::{KeyKind, KeyspaceId, Layout, NodeId, integer_key},
@@ -247,7 +247,7 @@ fn the_zones_reach_copies_of_the_map_and_end_with_the_keyspace() {
     assert_eq!(State::decode(&state.encode()).unwrap().map(), &copy);
     assert!(hex(&copy.encode()).ends_with("420a080212060a01620a0161"), "field 8 of the policies");
     state.apply(Command::DropKeyspace { name: "rows".into() }).unwrap();
-    assert!(state.map().policies.leader_zones.is_empty());
+    assert!(state.map().leader_zones(keyspace).is_empty());
 }
 
 #[test]

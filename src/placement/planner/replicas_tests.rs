@@ -6,8 +6,9 @@ use super::{
 };
 use crate::{
     Answer, Balancer, Command, CreateKeyspace, Health, LEASES_KEYSPACE, Loads, Refusal, Reply, SplitPoints, assess,
-    codec::hex, planner::balancer::HOLD_MS, planner::etcd::tests::with_store, policies::Dropped,
+    planner::balancer::HOLD_MS, planner::etcd::tests::with_store, policies::Dropped,
 };
+use meridian_base::key::hex;
 use meridian_base::key::{KeyKind, KeyspaceId, Layout};
 
 /// Nodes in these zones, all alive, and a keyspace.

@@ -54,12 +54,3 @@ impl Settled {
         Some(Self { partition, commands })
     }
 }
-
-impl Map {
-    /// The partition that is being split into itself and this child. `None` once the map contains the child.
-    #[must_use]
-    pub fn parent_of(&self, child: PartitionId) -> Option<&Partition> {
-        let is_parent = |partition: &&Partition| partition.split.as_ref().is_some_and(|split| split.child == child);
-        self.partition_table().values().find(is_parent)
-    }
-}

@@ -18,7 +18,7 @@ const MARKS_BYTES_MAX: usize = 1 << 20;
 
 impl State {
     pub(super) fn report_backup(&mut self, report: ReportBackup, change: &mut ChangedIds) -> Reply {
-        let targets = &mut self.map.policies.backups;
+        let targets = &mut self.map.policies_mut().backups;
         let before = targets.clone();
         if report.ends_schedules {
             for (_, known) in targets.iter_mut().filter(|(name, _)| report.target.is_empty() || **name == report.target)
@@ -42,7 +42,7 @@ impl State {
     pub(super) fn mark_keyspace(&mut self, asked: MarkKeyspace, change: &mut ChangedIds) -> Answer {
         let MarkKeyspace { name, marking } = asked;
         limits::check_name(&name, self.map.feature_level())?;
-        let marks = &mut self.map.policies.incomplete;
+        let marks = &mut self.map.policies_mut().incomplete;
         let old = marks.get(&name);
         let new = marking.and_then(|marking| marking.applied_to(old.cloned()));
         let bytes_of = |mark: Option<&Incomplete>| mark.map_or(0, Incomplete::encoded_len);
@@ -59,7 +59,7 @@ impl State {
 
     /// Lets the mark of a keyspace go with it to another name.
     pub(super) fn move_mark(&mut self, from: &str, to: &str) {
-        let marks = &mut self.map.policies.incomplete;
+        let marks = &mut self.map.policies_mut().incomplete;
         match marks.remove(from) {
             Some(mark) => marks.insert(to.to_owned(), mark),
             None => marks.remove(to),
@@ -69,7 +69,7 @@ impl State {
     /// Notes that the next version of the map may be the first with a recovery.
     pub(super) fn note_recovery(&mut self) {
         if self.map.feature_level() >= Level::FIFTH {
-            self.map.policies.last_recovery_version = self.map.version() + 1;
+            self.map.policies_mut().last_recovery_version = self.map.version() + 1;
         }
     }
 
@@ -82,16 +82,16 @@ impl State {
         let mut parts = BTreeMap::<String, Vec<Part>>::new();
         for (id, span) in losses {
             let keyspace = &self.map.keyspaces()[id];
-            if !keyspace.is_internal() || self.map.policies.dropped.contains_key(&id.0) {
+            if !keyspace.is_internal() || self.map.policies().dropped.contains_key(&id.0) {
                 parts.entry(keyspace.name.clone()).or_default().push(Part::new(keyspace.layout, span.clone()));
             }
         }
-        let marks = &mut self.map.policies.incomplete;
+        let marks = &mut self.map.policies_mut().incomplete;
         for (name, parts) in parts {
             let mark = Marking::Lacks(Incomplete::lost(parts, wall_ms)).applied_to(marks.remove(&name));
             marks.extend(mark.map(|mark| (name, mark)));
         }
-        self.map.policies.last_recovery_version = self.map.version();
+        self.map.policies_mut().last_recovery_version = self.map.version();
         self
     }
 }
@@ -102,10 +102,10 @@ mod tests {
     use crate::{
         Command,
         backups::{ImportSource, RestoreEnd},
-        codec::hex,
         policies::Dropped,
         state::tests::{changes_nothing, cluster, create},
     };
+    use meridian_base::key::hex;
 
     const HOUR: u64 = 3_600_000;
 
@@ -191,7 +191,7 @@ mod tests {
         state.apply(Command::RestoreKeyspace { keyspace, name: "back".into() }).unwrap();
         assert_eq!(lacking(&state, "back"), [Part::default()]);
         state.apply(Command::DropKeyspace { name: "back".into() }).unwrap();
-        assert!(state.map().policies.incomplete.is_empty());
+        assert!(state.map().policies().incomplete.is_empty());
     }
 
     #[test]

@@ -167,8 +167,7 @@ impl State {
     pub(super) fn set_history(&mut self, id: KeyspaceId, history_ms: u64, change: &mut ChangedIds) -> Reply {
         let changed = self.map.keyspaces().contains_key(&id) && self.map.history_ms(id) != history_ms;
         if changed {
-            self.map.history_ms.insert(id.0, history_ms);
-            self.map.history_ms.retain(|_, ms| *ms > 0);
+            self.map.set_history_ms(id, history_ms);
             change.keyspaces.insert(id);
         }
         Reply::Reported { changed }
@@ -238,7 +237,7 @@ impl State {
             self.map.remove_partition(*partition);
         }
         let name = self.map.keyspaces()[&keyspace].name.clone();
-        self.map.policies.incomplete.remove(&name);
+        self.map.policies_mut().incomplete.remove(&name);
         self.map.set_leader_zones(keyspace, &[]);
         self.map.remove_keyspace(keyspace);
     }

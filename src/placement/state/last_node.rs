@@ -72,7 +72,7 @@ impl State {
         };
         let replicas = all().flat_map(|partition| partition.replicas().map(|replica| replica.id).max());
         let next = Counters {
-            node: old.nodes().keys().next_back().map_or(0, |id| id.0).max(old.policies.highest_forgotten_node) + 1,
+            node: old.nodes().keys().next_back().map_or(0, |id| id.0).max(old.policies().highest_forgotten_node) + 1,
             keyspace: old.keyspaces().keys().next_back().map_or(0, |id| id.0) + SMALL_GAP,
             partition: all().map(|partition| partition.id).fold(survival.highest.0, Ord::max).0 + SMALL_GAP,
             replica: replicas.fold(survival.highest.1, Ord::max).0 + GAP,

@@ -270,8 +270,8 @@ impl State {
             feature_level: self.map.feature_level(),
             users: all.users.then(|| Arc::clone(self.map.users())),
             requires_tls: self.map.requires_tls(),
-            history_ms: self.map.history_ms.clone(),
-            policies: self.map.policies.clone(),
+            history_ms: self.map.histories().clone(),
+            policies: self.map.policies().clone(),
             nodes_removed: all.nodes.into_iter().filter(|id| self.map.node(*id).is_none()).collect(),
         })
     }
@@ -294,8 +294,8 @@ impl State {
             feature_level,
             requires_tls,
             users,
-            history_ms: self.map.history_ms.clone(),
-            policies: self.map.policies.unless_empty(),
+            history_ms: self.map.histories().clone(),
+            policies: self.map.policies().unless_empty(),
             ended: (self.ended != Ended::default()).then(|| self.ended.clone()),
         })
     }

@@ -22,7 +22,7 @@ impl State {
         let has_room = old != Default::default() || self.map.policies().quotas().count() < most;
         check_room("quotas", has_room, most)?;
         change.settings = new != old;
-        self.map.policies.set_quota(asked.owner(), new);
+        self.map.policies_mut().set_quota(asked.owner(), new);
         self.renew_quota(asked.owner());
         Ok(Reply::Reported { changed: new != old })
     }
@@ -30,7 +30,7 @@ impl State {
     /// Hides a keyspace from clients, and keeps its partitions.
     pub(super) fn drop_and_keep(&mut self, dropped: Dropped, change: &mut ChangedIds) -> Answer {
         // The command was sent twice. Meanwhile there may be a new keyspace of this name.
-        if self.map.policies.dropped.values().any(|known| *known == dropped) {
+        if self.map.policies().dropped.values().any(|known| *known == dropped) {
             return Ok(Reply::KeyspaceDropped { dropped: true });
         }
         let Some(keyspace) = self.droppable(&dropped.name)?.cloned() else {
@@ -40,13 +40,13 @@ impl State {
         self.retire_unannounced(&keyspace.name, change);
         self.move_mark(&keyspace.name, &dropped_name(id));
         self.put_keyspace(Keyspace { name: dropped_name(id), ..keyspace }, change);
-        self.map.policies.dropped.insert(id.0, dropped);
+        self.map.policies_mut().dropped.insert(id.0, dropped);
         Ok(Reply::KeyspaceDropped { dropped: true })
     }
 
     pub(super) fn restore_keyspace(&mut self, id: KeyspaceId, name: String, change: &mut ChangedIds) -> Answer {
         limits::check_name(&name, self.map.feature_level())?;
-        if self.map.policies.dropped.contains_key(&id.0) && self.map.is_for_etcd(id) != is_etcd_store(&name) {
+        if self.map.policies().dropped.contains_key(&id.0) && self.map.is_for_etcd(id) != is_etcd_store(&name) {
             let why = "a store of etcd's API can only be restored as _etcd or _etcd.NAME, and no other keyspace can"
                 .to_owned();
             return Err(Refusal::NameInvalid(why));
@@ -59,10 +59,10 @@ impl State {
             }
             None => {}
         }
-        let Some(dropped) = self.map.policies.dropped.remove(&id.0) else {
+        let Some(dropped) = self.map.policies_mut().dropped.remove(&id.0) else {
             return Ok(Reply::KeyspaceDropped { dropped: true });
         };
-        self.limit_store(&name, self.map.policies.quota(Owner::Keyspace(&dropped.name)).bytes_max, change);
+        self.limit_store(&name, self.map.policies().quota(Owner::Keyspace(&dropped.name)).bytes_max, change);
         self.assign_store_name(&name, change);
         self.move_mark(&dropped_name(id), &name);
         self.put_keyspace(Keyspace { name, ..self.map.keyspaces()[&id].clone() }, change);
@@ -72,7 +72,7 @@ impl State {
 
     /// Removes a dropped keyspace for good. A keyspace that was restored meanwhile stays.
     pub(super) fn purge_keyspace(&mut self, id: KeyspaceId, change: &mut ChangedIds) -> Reply {
-        let dropped = self.map.policies.dropped.remove(&id.0);
+        let dropped = self.map.policies_mut().dropped.remove(&id.0);
         if let Some(dropped) = &dropped {
             self.remove_keyspace(id, change);
             self.forget_store_quota(&dropped.name, change);
@@ -84,32 +84,32 @@ impl State {
         let Some(keyspace) = self.map.etcd_store(&asked.name).map(|store| store.keyspace) else {
             return Reply::Reported { changed: false };
         };
-        let mut names = self.map.policies.store_names.clone().unwrap_or_default();
+        let mut names = self.map.policies().store_names.clone().unwrap_or_default();
         names.retire(asked, keyspace, |name| self.map.keyspace_by_name(name).is_some());
-        let changed = self.map.policies.store_names.as_ref() != Some(&names);
+        let changed = self.map.policies().store_names.as_ref() != Some(&names);
         change.settings |= changed;
-        self.map.policies.store_names = Some(names);
+        self.map.policies_mut().store_names = Some(names);
         Reply::Reported { changed }
     }
 
     /// To be called before each drop. A drop that was sent twice can hit a newer store, whose revision nobody has noted.
     pub(super) fn retire_unannounced(&mut self, name: &str, change: &mut ChangedIds) {
-        if self.map.policies.store_names.as_ref().is_some_and(|names| names.knows(name)) {
+        if self.map.policies().store_names.as_ref().is_some_and(|names| names.knows(name)) {
             self.retire_store(RetireStore { name: name.to_owned(), revision: 0, counted_max: None }, change);
         }
     }
 
     pub(super) fn assign_store_name(&mut self, name: &str, change: &mut ChangedIds) {
-        if let Some(names) = self.map.policies.store_names.as_mut().filter(|_| is_etcd_store(name)) {
+        if let Some(names) = self.map.policies_mut().store_names.as_mut().filter(|_| is_etcd_store(name)) {
             change.settings |= names.assign(name);
         }
     }
 
     /// Gives a named store of etcd's API a quota of bytes, unless its name has one.
     pub(super) fn limit_store(&mut self, name: &str, bytes_max: u64, change: &mut ChangedIds) {
-        let quota = self.map.policies.quota(Owner::Keyspace(name));
+        let quota = self.map.policies().quota(Owner::Keyspace(name));
         if etcd_store_name(name).is_some() && quota.bytes_max == 0 {
-            self.map.policies.set_quota(Owner::Keyspace(name), Quota { bytes_max, ..quota });
+            self.map.policies_mut().set_quota(Owner::Keyspace(name), Quota { bytes_max, ..quota });
             change.settings = true;
         }
     }
@@ -118,11 +118,11 @@ impl State {
     pub(super) fn forget_store_quota(&mut self, name: &str, change: &mut ChangedIds) {
         let default = Quota { bytes_max: limits::STORE_QUOTA_BYTES, ..Quota::default() };
         if etcd_store_name(name).is_some()
-            && self.map.policies.quota(Owner::Keyspace(name)) == default
+            && self.map.policies().quota(Owner::Keyspace(name)) == default
             && self.map.keyspace_by_name(name).is_none()
-            && self.map.policies.dropped.values().all(|dropped| dropped.name != name)
+            && self.map.policies().dropped.values().all(|dropped| dropped.name != name)
         {
-            self.map.policies.set_quota(Owner::Keyspace(name), Quota::default());
+            self.map.policies_mut().set_quota(Owner::Keyspace(name), Quota::default());
             change.settings = true;
         }
     }
@@ -133,10 +133,10 @@ mod tests {
     use super::*;
     use crate::{
         Command, Map, MapDelta,
-        codec::hex,
         policies::{Owner, Quota},
         state::tests::{changes_nothing, cluster, create},
     };
+    use meridian_base::key::hex;
     use meridian_base::{feature::Level, key::KeyKind};
 
     fn with_rows() -> (State, KeyspaceId) {
@@ -254,7 +254,7 @@ mod tests {
         state.apply(create_store("_etcd.a")).unwrap();
         let mut copy = state.map().clone();
         let store = copy.etcd_store("_etcd.a").unwrap();
-        let mut asked = crate::backups::BeginEmpty::new(&copy, store, store.members[0].node, 5_000);
+        let mut asked = crate::recovery::BeginEmpty::new(&copy, store, store.members[0].node, 5_000);
         asked.revision = Some(1 << 40);
 
         state.apply(Command::BeginEmpty(asked)).unwrap();
@@ -262,10 +262,21 @@ mod tests {
         follow(&mut copy, &state);
     }
 
-    #[test]
-    fn forgotten_names_raise_new_stores_only() {
+    /// A cluster that can remember two more names. The others have higher revisions, so they are forgotten last.
+    fn with_many_unused_names() -> State {
         let mut state = cluster(3);
         state.apply(Command::RaiseFeatureLevel(Level::FIFTH)).unwrap();
+        let names = state.map.policies_mut().store_names.get_or_insert_default();
+        for number in 2..crate::store_names::UNUSED_MAX {
+            let asked = RetireStore { name: format!("_etcd.gone{number}"), revision: 1_000, counted_max: None };
+            names.retire(asked, KeyspaceId(0), |_| true);
+        }
+        state
+    }
+
+    #[test]
+    fn forgotten_names_raise_new_stores_only() {
+        let mut state = with_many_unused_names();
         state.apply(create_store("_etcd.old")).unwrap();
         for number in 1..=4 {
             state.apply(create_store(&format!("_etcd.t{number}"))).unwrap();
@@ -324,8 +335,7 @@ mod tests {
 
     #[test]
     fn the_floor_of_a_forgotten_name_reaches_the_copies_of_the_map() {
-        let mut state = cluster(3);
-        state.apply(Command::RaiseFeatureLevel(Level::FIFTH)).unwrap();
+        let mut state = with_many_unused_names();
         for number in 1..=4 {
             state.apply(create_store(&format!("_etcd.t{number}"))).unwrap();
             retire(&mut state, &format!("_etcd.t{number}"), 100 * number);

@@ -45,7 +45,7 @@ impl State {
         self.mark_lost(&known, asked);
         if let Some(revision) = asked.revision {
             let name = self.map.keyspaces()[&known.keyspace].name.clone();
-            self.map.policies.store_names.get_or_insert_default().raise(&name, known.keyspace, revision);
+            self.map.policies_mut().store_names.get_or_insert_default().raise(&name, known.keyspace, revision);
         }
         change.settings = true;
 
@@ -94,7 +94,7 @@ impl State {
     fn mark_lost(&mut self, partition: &Partition, asked: &BeginEmpty) {
         let keyspace = self.map.keyspaces()[&partition.keyspace].clone();
         // No backup has leases.
-        if keyspace.is_internal() && !self.map.policies.dropped.contains_key(&keyspace.id.0) {
+        if keyspace.is_internal() && !self.map.policies().dropped.contains_key(&keyspace.id.0) {
             return;
         }
 
@@ -103,7 +103,7 @@ impl State {
         let closed = if is_etcd_store(&keyspace.name) || asked.has_old_copy { Vec::new() } else { parts.clone() };
         let marking = Marking::Lacks(Incomplete { closed, ..Incomplete::lost(parts, asked.wall_ms) });
 
-        let marks = &mut self.map.policies.incomplete;
+        let marks = &mut self.map.policies_mut().incomplete;
         let mark = marking.applied_to(marks.remove(&keyspace.name));
         marks.extend(mark.map(|mark| (keyspace.name, mark)));
     }

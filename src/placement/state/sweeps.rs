@@ -20,7 +20,7 @@ impl State {
         if level < Level::SIXTH {
             return None;
         }
-        let is_crowded = self.map.policies.quotas().count() > limits::at_level(limits::QUOTAS_MAX, level) / 4 * 3;
+        let is_crowded = self.map.policies().quotas().count() > limits::at_level(limits::QUOTAS_MAX, level) / 4 * 3;
         let quota_kept_ms = if is_crowded { CROWDED_QUOTA_KEPT_MS } else { QUOTA_KEPT_MS };
         let sweep = Sweep { now_ms, node_kept_ms: NODE_KEPT_MS, quota_kept_ms };
         let mut kept = self.find_ended(now_ms);
@@ -33,12 +33,12 @@ impl State {
         let due = take_due(&mut self.ended, sweep);
         for id in due.nodes.into_keys() {
             self.map.remove_node(NodeId(id));
-            self.map.policies.highest_forgotten_node = self.map.policies.highest_forgotten_node.max(id);
+            self.map.policies_mut().highest_forgotten_node = self.map.policies().highest_forgotten_node.max(id);
             change.nodes.insert(NodeId(id));
         }
         let keyspaces = due.keyspace_quotas.keys().map(|name| Owner::Keyspace(name));
         for owner in keyspaces.chain(due.user_quotas.keys().map(|name| Owner::User(name))) {
-            self.map.policies.set_quota(owner, Quota::default());
+            self.map.policies_mut().set_quota(owner, Quota::default());
             change.settings = true;
         }
         Reply::Reported { changed: change.len() > 0 }
@@ -63,9 +63,9 @@ impl State {
             }
         }
         // A dropped keyspace can be restored, and the first request of etcd's API creates the default store.
-        let dropped = map.policies.dropped.values().map(|dropped| dropped.name.as_str());
+        let dropped = map.policies().dropped.values().map(|dropped| dropped.name.as_str());
         let may_come: BTreeSet<&str> = dropped.chain([ETCD_KEYSPACE]).collect();
-        for (owner, _) in map.policies.quotas() {
+        for (owner, _) in map.policies().quotas() {
             match owner {
                 Owner::Keyspace(name) if map.keyspace_by_name(name).is_none() && !may_come.contains(name) => {
                     ended.keyspace_quotas.insert(name.to_owned(), since(self.ended.keyspace_quotas.get(name)));
@@ -100,13 +100,13 @@ mod tests {
     use super::*;
     use crate::{
         MapDelta, Refusal, RegisterNode, Standing,
-        codec::hex,
         policies::{Dropped, SetQuota},
         state::{
             KeptPartition, Survival,
             tests::{changes_nothing, cluster, create},
         },
     };
+    use meridian_base::key::hex;
     use meridian_base::key::{DRIVER, PartitionId, ReplicaId};
 
     fn at_level(level: Level) -> State {
@@ -245,7 +245,7 @@ mod tests {
         for number in 0..=limits::QUOTAS_MAX * 3 {
             state
                 .map
-                .policies
+                .policies_mut()
                 .set_quota(Owner::Keyspace(&format!("k{number}")), Quota { rows_max: 5, ..Quota::default() });
         }
         assert!(sweep_at(&mut state, 0) && sweep_at(&mut state, CROWDED_QUOTA_KEPT_MS));

@@ -1,6 +1,6 @@
 use super::*;
-use crate::codec::hex;
 use crate::{CreateKeyspace, SplitPoints, Standing, command::Field};
+use meridian_base::key::hex;
 use proptest::prelude::*;
 use std::collections::BTreeMap;
 

@@ -52,7 +52,7 @@ impl State {
             changed.remember_revoked(before);
         }
         if is_removed {
-            self.map.policies.set_quota(Owner::User(&name), Quota::default());
+            self.map.policies_mut().set_quota(Owner::User(&name), Quota::default());
         }
         self.map.set_users(changed);
         change.users = true;

@@ -139,7 +139,10 @@ fn roles_and_stores_outlive_older_programs_and_snapshots() {
         "0452150a033775701a0e220c0a075f657463642e74120172",
     ];
     for (command, bytes) in commands.into_iter().zip(bytes) {
-        assert_eq!((codec::hex(&command.encode()).as_str(), command.feature_level()), (bytes, Level::FOURTH));
+        assert_eq!(
+            (meridian_base::key::hex(&command.encode()).as_str(), command.feature_level()),
+            (bytes, Level::FOURTH)
+        );
         assert_eq!(
             [state.apply(Command::decode(&command.encode()).unwrap()), state.apply(command)],
             [CHANGED, UNCHANGED]
@@ -189,14 +192,17 @@ fn stores_of_roles_common_names_and_revoked_names_keep_their_bytes() {
         (granted_in("_etcd", "u", User::default()), "04520c0a01751a0022055f65746364"),
         (set("v", 0, Some(with_names(&["c:n"]))), "04520c0a01761a0732050a03633a6e"),
     ] {
-        assert_eq!((codec::hex(&command.encode()).as_str(), command.feature_level()), (bytes, Level::FIFTH));
+        assert_eq!(
+            (meridian_base::key::hex(&command.encode()).as_str(), command.feature_level()),
+            (bytes, Level::FIFTH)
+        );
         assert_eq!(state.apply(Command::decode(&command.encode()).unwrap()), CHANGED);
         assert_eq!(changes_nothing(&mut state, command), UNCHANGED);
     }
     assert_eq!(state.apply(set("u", state.map().version() - 1, None)), CHANGED);
     let users = state.map().users();
     let bytes = "040a0e0a01761209180532050a03633a6e10061a0e0a0172120910031a055f6574636422050a01751006";
-    assert_eq!(codec::hex(&users.encode()), bytes);
+    assert_eq!(meridian_base::key::hex(&users.encode()), bytes);
     assert_eq!(State::decode(&state.encode()).unwrap().map().users(), users);
     assert!(users.is_revoked("u") && users.account_of_certificate("c:n").is_some_and(|found| found.name == "v"));
 }

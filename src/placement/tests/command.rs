@@ -1,7 +1,7 @@
 use super::*;
 use crate::access::{Grant, Right, Token, User};
-use crate::codec::hex;
 use meridian_base::error::{Error, ErrorKind, Outcome};
+use meridian_base::key::hex;
 use meridian_base::key::{KeyspaceId, PartitionId};
 
 fn process() -> RegisterNode {

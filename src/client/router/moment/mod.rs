@@ -31,7 +31,7 @@ use meridian_base::{
     key::{PartitionId, Span, Version},
     plant::{Bug, planted},
 };
-use meridian_placement::Map;
+use meridian_map::Map;
 use meridian_proto::{
     op::{Answer, SHORT_HOLD},
     v1,

@@ -18,7 +18,7 @@ use meridian_base::{
     error::{Error, ErrorKind},
     key::{Layout, PartitionId, Span, Tokens, Version},
 };
-use meridian_placement::Map;
+use meridian_map::Map;
 use meridian_proto::{
     op,
     v1::{self, condition::Must},

@@ -18,7 +18,7 @@ use meridian_base::{
     error::{Error, ErrorKind},
     key::{Layout, Span},
 };
-use meridian_placement::{Map, Partition};
+use meridian_map::{Map, Partition};
 use meridian_proto::v1;
 use tokio::time::Instant;
 

@@ -42,7 +42,7 @@ use meridian_base::{
     key::{Layout, Span, Tokens},
     plant::{Bug, planted},
 };
-use meridian_placement::Map;
+use meridian_map::Map;
 use meridian_proto::{
     op::{Answer, Op},
     rows, v1,

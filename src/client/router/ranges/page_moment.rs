@@ -18,7 +18,7 @@ use meridian_base::{
     error::Error,
     key::{Layout, Span},
 };
-use meridian_placement::Map;
+use meridian_map::Map;
 use meridian_proto::{op::Answer, v1};
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use tokio::time::Instant;

@@ -30,7 +30,7 @@ use meridian_base::{
     error::Error,
     key::{Layout, Span},
 };
-use meridian_placement::Map;
+use meridian_map::Map;
 use meridian_proto::v1;
 use std::{collections::VecDeque, time::Duration};
 use tokio::time::Instant;

@@ -13,11 +13,10 @@ use super::{
 use crate::{progress::range::Part, query};
 use meridian_base::{
     error::Error,
-    feature::Level,
     key::{Span, Version},
     plant::{Bug, planted},
 };
-use meridian_placement::limits::{self, KEYSPACES_MAX};
+use meridian_map::KEYSPACES_MAX;
 use meridian_proto::v1;
 
 impl<C: Caller> Router<C> {
@@ -29,7 +28,7 @@ impl<C: Caller> Router<C> {
         if request.keyspaces.is_empty() {
             return Err(Error::field("keyspaces", "a snapshot needs at least one keyspace"));
         }
-        query::check_count("keyspaces", request.keyspaces.len(), limits::at_level(KEYSPACES_MAX, Level::LATEST))?;
+        query::check_count("keyspaces", request.keyspaces.len(), KEYSPACES_MAX)?;
         let (mut at, mut earliest) = (0, Vec::new());
         for name in &request.keyspaces {
             let times = self.times_of(name, 0, steps).await?;

@@ -19,7 +19,7 @@ use meridian_base::{
     error::{Error, ErrorKind, Outcome},
     key::{Layout, Span},
 };
-use meridian_placement::Map;
+use meridian_map::Map;
 use meridian_proto::{
     op::{Answer, Op},
     v1,

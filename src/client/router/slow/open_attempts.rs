@@ -27,7 +27,7 @@ use meridian_base::{
     error::{Error, ErrorKind},
     key::{NodeId, PartitionId},
 };
-use meridian_placement::{Map, Partition};
+use meridian_map::{Map, Partition};
 use meridian_proto::op::{self, Op};
 use std::{future::poll_fn, sync::Arc, task::Poll, time::Duration};
 use tokio::time::{Instant, timeout_at};

@@ -12,7 +12,7 @@ use meridian_base::{
     key::{NodeId, PartitionId},
 };
 use meridian_env as env;
-use meridian_placement::Partition;
+use meridian_map::Partition;
 use meridian_proto::op::Answer;
 use std::{
     sync::{Arc, Weak},

@@ -11,7 +11,7 @@ use meridian_base::{
     error::{Error, ErrorKind, Outcome},
     key::{Layout, NodeId},
 };
-use meridian_placement::MapDelta;
+use meridian_map::MapDelta;
 use meridian_proto::{
     op::{self, Answer, Op},
     v1,

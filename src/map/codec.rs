@@ -3,9 +3,10 @@
 //! | format | value |
 //! |---|---|
 //! | 3 | as postcard writes it: fields in order and without names. They can be renamed, but nothing can be added, removed or reordered. |
-//! | 4 | a protobuf message, which can get new fields; see [`messages`](super::messages) |
+//! | 4 | a protobuf message, which can get new fields. Field 1 has the value in format 3. |
 //!
-//! The first release reads only format 3. So a value is written in format 4 only if format 3 cannot hold it.
+//! A value is written in format 4 only if format 3 cannot hold it. That must stay so, because replicas compare checksums of their
+//! encoded states.
 
 use bytes::Bytes;
 use serde::{Serialize, de::DeserializeOwned};
@@ -17,13 +18,18 @@ const MESSAGE_FORMAT: u8 = 4;
 
 pub use meridian_base::codec::DecodeError;
 
-pub(super) fn encode<T: Serialize>(value: &T) -> Bytes {
+/// Encodes a value in format 3.
+pub fn encode<T: Serialize>(value: &T) -> Bytes {
     let mut bytes = vec![FORMAT];
     postcard::to_extend(value, &mut bytes).expect("a growing buffer takes any value of ours");
     bytes.into()
 }
 
-pub(super) fn decode<T: DeserializeOwned>(what: &'static str, bytes: &[u8]) -> Result<T, DecodeError> {
+/// Decodes a value in format 3. `what` names it in the error.
+///
+/// # Errors
+/// When the bytes are damaged or have another format.
+pub fn decode<T: DeserializeOwned>(what: &'static str, bytes: &[u8]) -> Result<T, DecodeError> {
     let wrong = |why: String| DecodeError { what, why };
     let (format, body) = bytes.split_first().ok_or_else(|| wrong("no bytes at all".to_owned()))?;
     if *format != FORMAT {
@@ -36,27 +42,22 @@ pub(super) fn decode<T: DeserializeOwned>(what: &'static str, bytes: &[u8]) -> R
     Ok(value)
 }
 
-pub(super) fn encode_message(message: &impl prost::Message) -> Bytes {
+/// Encodes a value in format 4.
+pub fn encode_message(message: &impl prost::Message) -> Bytes {
     let mut bytes = vec![MESSAGE_FORMAT];
     message.encode(&mut bytes).expect("a growing buffer takes any message");
     bytes.into()
 }
 
 /// Decodes a value in format 4. `None` if its format is an older one, which [`decode`] reads.
-pub(super) fn decode_message<M: prost::Message + Default>(
-    what: &'static str,
-    bytes: &[u8],
-) -> Result<Option<M>, DecodeError> {
+///
+/// # Errors
+/// When the bytes are damaged.
+pub fn decode_message<M: prost::Message + Default>(what: &'static str, bytes: &[u8]) -> Result<Option<M>, DecodeError> {
     match bytes.split_first() {
         Some((&MESSAGE_FORMAT, body)) => {
             M::decode(body).map(Some).map_err(|error| DecodeError { what, why: error.to_string() })
         }
         _ => Ok(None),
     }
-}
-
-/// Hexadecimal text, for tests that compare encodings with recorded ones.
-#[cfg(test)]
-pub(super) fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }

@@ -1,4 +1,4 @@
-//! The nodes that have [left the map](crate::ended).
+//! The nodes that have left the map, an hour after they were replaced or removed.
 //!
 //! Ids are assigned in order, and each one enters the map. So one number is enough to recognize all nodes that have left it.
 
@@ -25,7 +25,8 @@ impl Map {
         !Arc::ptr_eq(&self.nodes, &old.nodes) && old.nodes.keys().any(|id| self.has_forgotten(*id))
     }
 
-    pub(crate) fn remove_node(&mut self, id: NodeId) {
+    /// Lets a node leave the map. The caller raises `highest_forgotten_node` to its id.
+    pub fn remove_node(&mut self, id: NodeId) {
         Arc::make_mut(&mut self.nodes).remove(&id);
     }
 }

@@ -1,6 +1,5 @@
-//! What the map says about keyspaces and users from feature level 3 on: quotas, and dropped keyspaces. From level 5
-//! on it also has what is known of [backups](crate::backups) and of the [names of stores](crate::store_names), and the
-//! [zones of leaders](crate::leader_zones).
+//! What the map says about keyspaces and users: quotas, dropped keyspaces, [backups](crate::backups), the
+//! [names of stores](crate::store_names), and the [zones of leaders](crate::leader_zones).
 //!
 //! A dropped keyspace keeps its partitions, and gets an internal name (`dropped_name`). So clients do not see it, and
 //! its old name is free. It is *purged* when its time is over, or when a node needs its room.
@@ -21,32 +20,33 @@ const DROPPED_PREFIX: &str = "_dropped.";
 /// The quotas, the dropped keyspaces and the backups of a cluster.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Policies {
-    /// By the name of the keyspace. Like a grant, a quota also holds for a later keyspace of that name, until it is
-    /// [swept](crate::ended).
+    /// By the name of the keyspace. Like a grant, a quota also holds for a later keyspace of that name, until the driver
+    /// sweeps it.
     #[prost(btree_map = "string, message", tag = "1")]
     keyspace_quotas: BTreeMap<String, Quota>,
     #[prost(btree_map = "string, message", tag = "2")]
     user_quotas: BTreeMap<String, Quota>,
     /// By the id of the keyspace.
     #[prost(btree_map = "uint64, message", tag = "3")]
-    pub(super) dropped: BTreeMap<u64, Dropped>,
+    pub dropped: BTreeMap<u64, Dropped>,
     /// By the folder or bucket.
     #[prost(btree_map = "string, message", tag = "4")]
-    pub(super) backups: BTreeMap<String, BackupTarget>,
+    pub backups: BTreeMap<String, BackupTarget>,
     /// By the name of the keyspace.
     #[prost(btree_map = "string, message", tag = "5")]
-    pub(super) incomplete: BTreeMap<String, Incomplete>,
+    pub incomplete: BTreeMap<String, Incomplete>,
     /// From feature level 5 on: no partition was recovered after this version of the map.
     #[prost(uint64, tag = "6")]
     pub last_recovery_version: u64,
+    /// `None` until a store of etcd's API has had its revision noted.
     #[prost(message, optional, tag = "7")]
-    pub(super) store_names: Option<StoreNames>,
+    pub store_names: Option<StoreNames>,
     /// By the id of the keyspace. No list is empty.
     #[prost(btree_map = "uint64, message", tag = "8")]
     pub(super) leader_zones: BTreeMap<u64, ZoneList>,
     /// From feature level 6 on: the highest id of the nodes that have left the map.
     #[prost(uint64, tag = "9")]
-    pub(super) highest_forgotten_node: u64,
+    pub highest_forgotten_node: u64,
 }
 
 /// The zones in which a keyspace is to be led, the best first.
@@ -138,7 +138,7 @@ pub struct Dropped {
 }
 
 /// The internal name of a dropped keyspace.
-pub(super) fn dropped_name(id: KeyspaceId) -> String {
+pub fn dropped_name(id: KeyspaceId) -> String {
     format!("{DROPPED_PREFIX}{}", id.0)
 }
 
@@ -219,7 +219,7 @@ impl Policies {
     }
 
     /// Sets a quota. One without limits is removed.
-    pub(super) fn set_quota(&mut self, owner: Owner<'_>, quota: Quota) {
+    pub fn set_quota(&mut self, owner: Owner<'_>, quota: Quota) {
         let (quotas, name) = match owner {
             Owner::Keyspace(name) => (&mut self.keyspace_quotas, name),
             Owner::User(name) => (&mut self.user_quotas, name),
@@ -232,7 +232,7 @@ impl Policies {
     }
 
     /// The message for a format that leaves it out if it is empty.
-    pub(super) fn unless_empty(&self) -> Option<Self> {
+    pub fn unless_empty(&self) -> Option<Self> {
         (*self != Self::default()).then(|| self.clone())
     }
 }

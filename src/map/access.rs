@@ -300,7 +300,7 @@ pub struct SetUser {
 
 /// All users of a cluster, as they are stored and sent.
 #[derive(Clone, PartialEq, prost::Message)]
-pub(super) struct UsersMessage {
+pub struct UsersMessage {
     #[prost(btree_map = "string, message", tag = "1")]
     users: BTreeMap<String, User>,
     #[prost(uint64, tag = "2")]
@@ -386,7 +386,8 @@ impl Users {
     }
 
     /// The users of a cluster that begins with this version of the map, and accepts no request without a token.
-    pub(super) fn closed(version: u64) -> Self {
+    #[must_use]
+    pub fn closed(version: u64) -> Self {
         Self::default().with(ANONYMOUS.to_owned(), Some(User::default()), version)
     }
 
@@ -451,7 +452,8 @@ impl Users {
     }
 
     /// The users after a change that comes with this version of the map. `None` removes the user.
-    pub(super) fn with(&self, name: String, user: Option<User>, version: u64) -> Self {
+    #[must_use]
+    pub fn with(&self, name: String, user: Option<User>, version: u64) -> Self {
         let mut accounts = self.accounts.clone();
         match user {
             Some(user) => {
@@ -464,7 +466,7 @@ impl Users {
     }
 
     /// Remembers the names that a user has lost with the last change. The oldest ones make room.
-    pub(super) fn remember_revoked(&mut self, before: &Account) {
+    pub fn remember_revoked(&mut self, before: &Account) {
         for name in before.names() {
             if self.account_of_certificate(name).is_none() {
                 self.revoked.insert(name.clone(), self.version);
@@ -484,7 +486,8 @@ impl Users {
     }
 
     /// The users after a change of a role that comes with this version of the map. `None` removes the role.
-    pub(super) fn with_role(&self, name: &String, role: Option<Role>, version: u64) -> Self {
+    #[must_use]
+    pub fn with_role(&self, name: &String, role: Option<Role>, version: u64) -> Self {
         let (mut accounts, mut roles) = (self.accounts.clone(), self.roles.clone());
         // The users of a store may have its role `root` under either id.
         let before = roles.remove(name).unwrap_or_default();
@@ -521,7 +524,8 @@ impl Users {
     }
 
     /// The users as a message. `None` if there was never one.
-    pub(super) fn to_message(&self) -> Option<UsersMessage> {
+    #[must_use]
+    pub fn to_message(&self) -> Option<UsersMessage> {
         let record = |user: &User| User { role_grants: Vec::new(), ..user.clone() };
         let users = || self.accounts.values().map(|account| (account.name.clone(), record(&account.user))).collect();
         (self.version != 0).then(|| UsersMessage {
@@ -532,7 +536,9 @@ impl Users {
         })
     }
 
-    pub(super) fn of_message(message: UsersMessage) -> Self {
+    /// Reads what [`Self::to_message`] made.
+    #[must_use]
+    pub fn of_message(message: UsersMessage) -> Self {
         let accounts = message.users.into_iter();
         let accounts =
             accounts.map(|(name, user)| (name.clone(), Account::with_roles(name, user, &message.roles))).collect();

@@ -32,37 +32,6 @@ pub struct Incomplete {
     pub closed: Vec<Part>,
 }
 
-/// Begins a partition without rows, and marks it as closed.
-#[derive(Clone, PartialEq, Eq, prost::Message)]
-pub struct BeginEmpty {
-    #[prost(uint64, tag = "1")]
-    pub(crate) partition: u64,
-    /// The epoch of the partition when this was decided.
-    #[prost(uint64, tag = "2")]
-    pub(crate) bounds: u64,
-    #[prost(uint64, tag = "3")]
-    pub(crate) members: u64,
-    /// The node of the new replica.
-    #[prost(uint64, tag = "4")]
-    pub(crate) node: u64,
-    /// A position that the lost logs cannot have reached.
-    #[prost(uint64, tag = "5")]
-    pub(crate) last_index: u64,
-    #[prost(uint64, tag = "6")]
-    pub(crate) term: u64,
-    #[prost(uint64, tag = "7")]
-    pub(crate) wall_ms: u64,
-    /// For a store of etcd's API: a revision that it cannot have reached.
-    #[prost(uint64, optional, tag = "8")]
-    pub revision: Option<u64>,
-    /// From feature level 8 on: the node has an old copy of the rows. The partition begins with these instead, and stays open.
-    #[prost(bool, tag = "9")]
-    pub has_old_copy: bool,
-    /// From feature level 8 on: the partition is split here, and only the upper half begins. The lower one still needs a recovery.
-    #[prost(bytes = "bytes", optional, tag = "10")]
-    pub split_at: Option<bytes::Bytes>,
-}
-
 /// The etcd from which a store is imported.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct ImportSource {
@@ -189,7 +158,7 @@ impl Incomplete {
 
 impl Marking {
     /// The mark after this change. `None`: the keyspace is whole.
-    pub(crate) fn applied_to(self, old: Option<Incomplete>) -> Option<Incomplete> {
+    pub fn applied_to(self, old: Option<Incomplete>) -> Option<Incomplete> {
         let mut mark = match (self, old) {
             // A node with an old map must not continue an import that has ended: the store may be in use.
             (Self::Lacks(new), None) if new.import.as_ref().is_some_and(|source| source.revision > 0) => return None,

@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 pub const SMALL_REVISIONS: Level = Level::SEVENTH;
 
 /// Most names without a keyspace that are remembered one by one. Part of the format.
-const UNUSED_MAX: usize = if cfg!(test) { 2 } else { 1_024 };
+pub const UNUSED_MAX: usize = 1_024;
 
 /// A store counts fewer revisions than this above its floor, unless the node that drops it knows better. Part of the format.
 const COUNTED_MAX: u64 = 1_000_000_000;
@@ -70,12 +70,13 @@ impl StoreNames {
         self.names.get(name).map_or(0, |floors| floors.others)
     }
 
-    pub(crate) fn knows(&self, name: &str) -> bool {
+    /// Whether a revision was noted for this name, and is not forgotten.
+    pub fn knows(&self, name: &str) -> bool {
         self.names.contains_key(name)
     }
 
     /// Notes that a keyspace loses its name. `is_used` says whether a name has a keyspace.
-    pub(crate) fn retire(&mut self, asked: RetireStore, keyspace: KeyspaceId, is_used: impl Fn(&str) -> bool) {
+    pub fn retire(&mut self, asked: RetireStore, keyspace: KeyspaceId, is_used: impl Fn(&str) -> bool) {
         let own = self.floor(&asked.name, keyspace);
         let floors = self.names.entry(asked.name).or_default();
         let counted_max = asked.counted_max.or(floors.counted_max);
@@ -98,14 +99,14 @@ impl StoreNames {
     }
 
     /// Notes that a keyspace has lost its revision together with its replicas, and goes on from this one.
-    pub(crate) fn raise(&mut self, name: &str, keyspace: KeyspaceId, revision: u64) {
+    pub fn raise(&mut self, name: &str, keyspace: KeyspaceId, revision: u64) {
         let own = self.floor(name, keyspace).saturating_add(COUNTED_MAX).max(revision);
         let floors = self.names.entry(name.to_owned()).or_default();
         *floors = Floors { keyspace: keyspace.0, own, others: floors.others.max(own), ..*floors };
     }
 
     /// Notes that a name gets a keyspace. Returns whether that changes anything.
-    pub(crate) fn assign(&mut self, name: &str) -> bool {
+    pub fn assign(&mut self, name: &str) -> bool {
         let may_be_forgotten = self.forgotten > 0 && !self.names.contains_key(name);
         if may_be_forgotten {
             self.names.insert(name.to_owned(), Floors { others: self.forgotten, ..Floors::default() });

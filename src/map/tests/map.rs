@@ -1,6 +1,5 @@
 use super::*;
-use crate::{codec::hex, partition::Phase};
-use meridian_base::key::{Epoch, Replica, ReplicaId};
+use meridian_base::key::{Epoch, Replica, ReplicaId, hex};
 use proptest::prelude::*;
 
 const K: KeyspaceId = KeyspaceId(3);

@@ -4,6 +4,19 @@
 //! The map does not say which replica leads a partition: leaders change more often than the map, and nodes tell each
 //! other about them.
 //!
+//! Every client compiles this crate, so it has only what a map holds. The commands that change the map, and the plans behind
+//! them, are in `meridian-placement`. Both crates are pure: they have no clock, no randomness, no input or output.
+//!
+//! | question | where |
+//! |---|---|
+//! | Which partition holds a key? | [`Map::locate`] |
+//! | Which replicas does a partition have, and which should it have? | [`partition`] |
+//! | In which zones should a keyspace be led? | [`leader_zones`] |
+//! | Which quotas and dropped keyspaces are there? | [`policies`] |
+//! | When was the last backup? Which keyspaces lack rows? | [`backups`] |
+//! | With which revision does a store of etcd's API begin? | [`store_names`] |
+//! | Who may do what? | [`access`] |
+//!
 //! Invariants:
 //! * [`Map::check`] succeeds for every map that the driver makes. Above all, the partitions of a keyspace cover it
 //!   without gap or overlap;
@@ -11,31 +24,35 @@
 //! * a partition that is missing in a newer map never comes back, except in the copies of clients: they do not get the
 //!   partitions of a dropped keyspace, which can be restored.
 
+pub mod access;
+pub mod backups;
 mod check;
 mod chunked;
+pub mod codec;
 mod concerns;
 mod forgotten;
+pub mod leader_zones;
 mod names;
+pub mod partition;
+pub mod policies;
+pub mod store_names;
 
-pub use chunked::ChunkedMap;
-
-use super::{
-    access::Users,
-    codec::{self, DecodeError},
-    messages::DeltaMessage,
-    partition::Partition,
-    policies::Policies,
-};
+use access::{Users, UsersMessage};
+use backups::Part;
 use bytes::Bytes;
 use meridian_base::{
     feature::Level,
     key::{DRIVER, KeyKind, KeyspaceId, Layout, NodeId, PartitionId, Span},
 };
+use policies::Policies;
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeMap, ops::Bound, sync::Arc};
 
-pub use super::access::ETCD_KEYSPACE;
+pub use access::ETCD_KEYSPACE;
+pub use chunked::ChunkedMap;
+pub use codec::DecodeError;
 pub use names::{ETCD_COPY_SUFFIX, etcd_keyspace, etcd_store_name, is_etcd_store, is_internal};
+pub use partition::{MergeTask, Partition, PendingMerge, PendingSplit, Phase};
 
 /// The internal keyspace whose only partition is the placement driver's group.
 pub const DRIVER_KEYSPACE: KeyspaceId = KeyspaceId(0);
@@ -43,6 +60,10 @@ pub const DRIVER_KEYSPACE: KeyspaceId = KeyspaceId(0);
 pub const DRIVER_KEYSPACE_NAME: &str = "_driver";
 /// The internal keyspace of leases. The first lease creates it.
 pub const LEASES_KEYSPACE: &str = "_leases";
+/// The keyspace that always exists.
+pub const DEFAULT_KEYSPACE: &str = "default";
+/// Most keyspaces at one time. Part of the stored format.
+pub const KEYSPACES_MAX: usize = 4_096;
 /// Weight of a node that is registered without one, in thousandths.
 pub const WEIGHT_MILLI_DEFAULT: u32 = 1_000;
 
@@ -179,9 +200,32 @@ pub struct MapDelta {
     /// All quotas and dropped keyspaces.
     #[serde(skip)]
     pub policies: Policies,
-    /// Nodes that have [left the map](crate::ended).
+    /// Nodes that have [left the map](Map::has_forgotten).
     #[serde(skip)]
     pub nodes_removed: Vec<NodeId>,
+}
+
+/// A [`MapDelta`] in [format 4](codec). Never change the number or the type of a field.
+#[derive(Clone, PartialEq, prost::Message)]
+struct DeltaMessage {
+    #[prost(bytes = "bytes", tag = "1")]
+    format3: Bytes,
+    #[prost(uint32, tag = "2")]
+    feature_level: u32,
+    #[prost(bool, tag = "3")]
+    requires_tls: bool,
+    /// All users, if any of them has changed.
+    #[prost(message, optional, tag = "10")]
+    users: Option<UsersMessage>,
+    /// How long keyspaces remember replaced rows, by their ids. From feature level 3 on.
+    #[prost(btree_map = "uint64, uint64", tag = "11")]
+    history_ms: BTreeMap<u64, u64>,
+    /// From feature level 3 on.
+    #[prost(message, optional, tag = "12")]
+    policies: Option<Policies>,
+    /// From feature level 6 on.
+    #[prost(uint64, repeated, tag = "13")]
+    nodes_removed: Vec<u64>,
 }
 
 impl MapDelta {
@@ -242,8 +286,8 @@ pub enum DeltaResult {
 pub struct Map {
     cluster_id: String,
     version: u64,
-    pub(super) history_ms: BTreeMap<u64, u64>,
-    pub(super) policies: Policies,
+    history_ms: BTreeMap<u64, u64>,
+    policies: Policies,
     feature_level: Level,
     users: Arc<Users>,
     requires_tls: bool,
@@ -263,6 +307,12 @@ impl Map {
     #[must_use]
     pub fn history_ms(&self, keyspace: KeyspaceId) -> u64 {
         self.history_ms.get(&keyspace.0).copied().unwrap_or(0)
+    }
+
+    /// [`Self::history_ms`] of all keyspaces that have a history, by their ids.
+    #[must_use]
+    pub const fn histories(&self) -> &BTreeMap<u64, u64> {
+        &self.history_ms
     }
 
     /// The quotas, the dropped keyspaces and the backups. Clients are told only [`Policies::of_client`].
@@ -437,6 +487,28 @@ impl Map {
         self.by_start.get(&keyspace).map_or(0, ChunkedMap::len)
     }
 
+    /// The partition that is being split into itself and this child. `None` once the map contains the child.
+    #[must_use]
+    pub fn parent_of(&self, child: PartitionId) -> Option<&Partition> {
+        let is_parent = |partition: &&Partition| partition.split.as_ref().is_some_and(|split| split.child == child);
+        self.partition_table().values().find(is_parent)
+    }
+
+    /// Whether a partition has lost all rows, and waits for their restore.
+    #[inline]
+    #[must_use]
+    pub fn is_closed(&self, partition: &Partition) -> bool {
+        !self.policies().incomplete.is_empty()
+            && self.closed_parts(partition.keyspace).iter().any(|part| part.span().overlaps(&partition.span))
+    }
+
+    /// The rows of the closed partitions of a keyspace.
+    #[must_use]
+    pub fn closed_parts(&self, keyspace: KeyspaceId) -> &[Part] {
+        let mark = self.keyspaces().get(&keyspace).and_then(|keyspace| self.policies().unusable(&keyspace.name));
+        mark.map_or(&[], |mark| &mark.closed)
+    }
+
     /// The whole map as one delta.
     #[must_use]
     pub fn full(&self) -> MapDelta {
@@ -523,39 +595,58 @@ impl Map {
     }
 }
 
-/// Changes for the driver's state. Each keeps the indexes up to date.
+/// Changes for the driver's state. Each keeps the indexes up to date. Copies of the map change only by [`Map::apply`].
 impl Map {
-    pub(super) fn set_cluster_id(&mut self, cluster_id: String) {
+    /// The policies, for a change.
+    pub const fn policies_mut(&mut self) -> &mut Policies {
+        &mut self.policies
+    }
+
+    /// Sets [`Self::history_ms`].
+    pub fn set_history_ms(&mut self, keyspace: KeyspaceId, history_ms: u64) {
+        self.history_ms.insert(keyspace.0, history_ms);
+        self.history_ms.retain(|_, ms| *ms > 0);
+    }
+
+    /// Sets the id of a new cluster.
+    pub fn set_cluster_id(&mut self, cluster_id: String) {
         self.cluster_id = cluster_id;
     }
 
-    pub(super) fn set_feature_level(&mut self, feature_level: Level) {
+    /// Sets the feature level.
+    pub fn set_feature_level(&mut self, feature_level: Level) {
         self.feature_level = feature_level;
     }
 
-    pub(super) fn set_users(&mut self, users: Users) {
+    /// Replaces all users and roles.
+    pub fn set_users(&mut self, users: Users) {
         self.users = Arc::new(users);
     }
 
-    pub(super) fn set_requires_tls(&mut self, requires_tls: bool) {
+    /// Sets whether the cluster accepts only encrypted connections.
+    pub fn set_requires_tls(&mut self, requires_tls: bool) {
         self.requires_tls = requires_tls;
     }
 
-    pub(super) fn raise_version(&mut self) {
+    /// Ends a change: the map gets the next version.
+    pub fn raise_version(&mut self) {
         self.version += 1;
     }
 
-    pub(super) fn put_node(&mut self, node: Node) {
+    /// Inserts a new or changed node.
+    pub fn put_node(&mut self, node: Node) {
         Arc::make_mut(&mut self.nodes).insert(node.id, node);
     }
 
-    pub(super) fn put_keyspace(&mut self, keyspace: Keyspace) {
+    /// Inserts a new or changed keyspace.
+    pub fn put_keyspace(&mut self, keyspace: Keyspace) {
         self.forget_name(keyspace.id);
         Arc::make_mut(&mut self.by_name).insert(keyspace.name.clone(), keyspace.id);
         Arc::make_mut(&mut self.keyspaces).insert(keyspace.id, keyspace);
     }
 
-    pub(super) fn remove_keyspace(&mut self, id: KeyspaceId) {
+    /// Removes a keyspace. The caller removes its partitions.
+    pub fn remove_keyspace(&mut self, id: KeyspaceId) {
         self.history_ms.remove(&id.0);
         self.forget_name(id);
         Arc::make_mut(&mut self.keyspaces).remove(&id);
@@ -570,7 +661,7 @@ impl Map {
 
     /// Inserts new or changed partitions, all at once. After a split or merge, one partition may have the start that
     /// another one had before, so all old entries are removed first.
-    pub(super) fn put_partitions(&mut self, partitions: Vec<Partition>) {
+    pub fn put_partitions(&mut self, partitions: Vec<Partition>) {
         for partition in &partitions {
             self.remove_partition(partition.id);
         }
@@ -586,7 +677,8 @@ impl Map {
         }
     }
 
-    pub(super) fn remove_partition(&mut self, id: PartitionId) {
+    /// Removes a partition, if the map has it.
+    pub fn remove_partition(&mut self, id: PartitionId) {
         let Some(old) = self.partitions.remove(&id) else { return };
         for replica in old.replicas() {
             self.by_node.remove(&(replica.node, id));

@@ -17,6 +17,6 @@ mod part;
 mod targets;
 
 pub use command_line::{RestoreLine, moment_options, range_options, shell_word};
-pub use incomplete::{BeginEmpty, ImportSource, Incomplete, MarkKeyspace, Marking, RestoreEnd, Source};
+pub use incomplete::{ImportSource, Incomplete, MarkKeyspace, Marking, RestoreEnd, Source};
 pub use part::Part;
 pub use targets::{BackupTarget, ReportBackup, Schedule, TARGETS_MAX};

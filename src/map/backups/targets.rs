@@ -72,11 +72,13 @@ impl BackupTarget {
         both.filter_map(move |(name, schedule)| Some((name, schedule.as_ref().filter(|one| one.is_late(now_ms))?)))
     }
 
-    pub(crate) const fn is_scheduled(&self) -> bool {
+    /// Whether a command is expected to report again.
+    pub const fn is_scheduled(&self) -> bool {
         self.create.is_some() || self.follow.is_some()
     }
 
-    pub(crate) fn note(&mut self, report: ReportBackup) {
+    /// Takes over the report of a command.
+    pub fn note(&mut self, report: ReportBackup) {
         if let Some(newest_whole_ms) = report.newest_whole_ms {
             self.newest_whole_ms = newest_whole_ms;
             self.has_all_keyspaces = report.has_all_keyspaces;
