@@ -2,7 +2,7 @@
 //!
 //! A *grant* gives a [`Right`] on a keyspace, on all keys of a keyspace with a certain prefix, or on everything. A
 //! *token* proves who sends a request. A request without a token comes from the user [`ANONYMOUS`]. Until somebody
-//! limits this user, it may do everything, as in the first release.
+//! limits this user, it may do everything.
 //!
 //! The placement driver keeps the users, and sends them to all nodes together with the map. So each node checks
 //! requests alone, also when the driver is out of contact.
@@ -35,7 +35,7 @@ pub const ALL: &str = "*";
 pub const ROOT_ROLE: &str = "root";
 /// Most revoked names that a cluster remembers. Part of the stored format.
 pub const REVOKED_MAX: usize = 4_000;
-/// The default store of etcd's API, from feature level 3 on. It has one partition. Users see it, so that grants, quotas and
+/// The default store of etcd's API. It has one partition. Users see it, so that grants, quotas and
 /// backups cover it.
 pub const ETCD_KEYSPACE: &str = "_etcd";
 
@@ -289,7 +289,7 @@ pub struct SetUser {
     #[prost(uint64, tag = "2")]
     pub was: u64,
     /// The new record; its version is ignored. `None` removes the user. Without [`User::etcd`], the user keeps its store and
-    /// roles: an older program that adds a token does not know them. The same holds for [`User::common_names`].
+    /// roles: a program that only adds a token need not know them. The same holds for [`User::common_names`].
     #[prost(message, optional, tag = "3")]
     pub user: Option<User>,
     /// The store outside of which the user's new roles must give nothing. Another store may have got the id of a role since the

@@ -9,6 +9,7 @@
 //! encoded states.
 
 use bytes::Bytes;
+use meridian_base::feature::Level;
 use serde::{Serialize, de::DeserializeOwned};
 
 /// First byte of a value as postcard writes it.
@@ -17,6 +18,12 @@ const FORMAT: u8 = 3;
 const MESSAGE_FORMAT: u8 = 4;
 
 pub use meridian_base::codec::DecodeError;
+
+/// Whether format 3 can hold this level. It has no field for one, and stands for the first.
+#[must_use]
+pub fn is_of_format_3(level: Level) -> bool {
+    level == Level::FIRST
+}
 
 /// Encodes a value in format 3.
 pub fn encode<T: Serialize>(value: &T) -> Bytes {

@@ -233,7 +233,7 @@ impl MapDelta {
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let (format3, users) = (codec::encode(self), self.users.as_ref().and_then(|users| users.to_message()));
-        if self.feature_level == Level::FIRST && users.is_none() {
+        if codec::is_of_format_3(self.feature_level) && users.is_none() {
             return format3;
         }
         let (feature_level, requires_tls) = (self.feature_level.number(), self.requires_tls);
@@ -333,7 +333,7 @@ impl Map {
         self.version
     }
 
-    /// The feature level of the cluster. Clients are not told it, and always see the first level.
+    /// The feature level of the cluster.
     #[must_use]
     pub const fn feature_level(&self) -> Level {
         self.feature_level
@@ -424,12 +424,6 @@ impl Map {
     pub fn etcd_stores(&self) -> impl Iterator<Item = (&str, &Partition)> {
         let stores = self.keyspaces().values().filter(|keyspace| is_etcd_store(&keyspace.name));
         stores.filter_map(|keyspace| Some((keyspace.name.as_str(), self.partitions_of(keyspace.id).next()?)))
-    }
-
-    /// Whether this is a store whose watches only its replicas serve, so that they must stay where the clients expect them.
-    #[must_use]
-    pub fn is_pinned_for_etcd(&self, id: KeyspaceId) -> bool {
-        self.feature_level() < Level::FOURTH && self.is_for_etcd(id)
     }
 
     /// Whether this is a store of etcd's API, or was one until it was dropped. Its partition is never split.

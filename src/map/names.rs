@@ -11,7 +11,7 @@ pub fn is_internal(keyspace: &str) -> bool {
     keyspace.starts_with('_') && !is_etcd_store(keyspace)
 }
 
-/// Whether the keyspace of this name is a store of etcd's API: `_etcd`, or `_etcd.NAME` from feature level 4 on.
+/// Whether the keyspace of this name is a store of etcd's API: `_etcd`, or `_etcd.NAME`.
 #[inline]
 #[must_use]
 pub fn is_etcd_store(keyspace: &str) -> bool {

@@ -9,7 +9,7 @@
 use meridian_base::{feature::Level, key::KeyspaceId};
 use std::collections::BTreeMap;
 
-/// From this level on, restored rows and repeated drops do not add 1,000,000,000 to the revision.
+/// In a data directory with a lower level, restored rows and repeated drops may have added 1,000,000,000 to a revision.
 pub const SMALL_REVISIONS: Level = Level::SEVENTH;
 
 /// Most names without a keyspace that are remembered one by one. Part of the format.
@@ -27,7 +27,7 @@ pub struct RetireStore {
     /// No revision of the store is as high as this one.
     #[prost(uint64, tag = "2")]
     pub revision: u64,
-    /// Replaces `COUNTED_MAX` for this name from now on. Needs [`SMALL_REVISIONS`].
+    /// Replaces `COUNTED_MAX` for this name from now on.
     #[prost(uint64, optional, tag = "3")]
     pub counted_max: Option<u64>,
 }

@@ -43,6 +43,6 @@ impl Node {
         let default = || map.keyspace_by_name("default").map_or(REPLICAS_DEFAULT, |keyspace| keyspace.replicas);
         let (replicas, all) = (if replicas == 0 { default() } else { replicas }, map.nodes().keys().copied());
         let known = Liveness { etcd_ports: self.conditions.etcd_ports(self.id()), ..self.liveness.known(all) };
-        self.unreachable_nodes().into_iter().chain(needless_for_etcd(&map, &known, &[], replicas as usize)).collect()
+        self.unreachable_nodes().into_iter().chain(needless_for_etcd(&map, &known, replicas as usize)).collect()
     }
 }

@@ -12,8 +12,8 @@
 //! keyspace, and a repeated report changes nothing.
 //!
 //! All types here are stored in the log or sent between nodes. Fields and variants can be renamed, but not reordered
-//! (see `placement::codec`). A new command or a new field is marked with `serde(skip)`, and stored in format 4 (see
-//! `placement::messages`). It needs a higher [feature level](meridian_base::feature) than the first.
+//! (see `map::codec`). A new command or a new field is marked with `serde(skip)`, and stored in format 4 (see
+//! `placement::messages`). It needs a new [feature level](meridian_base::feature).
 
 mod encoding;
 
@@ -289,8 +289,8 @@ pub enum Step {
     /// Sets the nodes that should have a replica.
     ///
     /// A node that has a replica keeps it. Any other node gets a replica with a new id. While a member change is under
-    /// way, the only accepted target is the nodes of the current members: it cancels the change. From feature level 4 on,
-    /// a change that only removes members cannot be cancelled, but it can be given other members to remove.
+    /// way, the only accepted target is the nodes of the current members: it cancels the change. But
+    /// a change that only removes members cannot be cancelled. It can be given other members to remove.
     SetTarget {
         /// The partition.
         partition: PartitionId,
@@ -536,7 +536,7 @@ pub enum Field {
     User,
     /// Version of that record.
     Was,
-    /// Zones of leaders. Only commands of feature level 5 are refused for it.
+    /// Zones of leaders.
     LeadersIn,
 }
 

@@ -1,4 +1,4 @@
-//! Nodes and quotas that have ended, and for how long the map keeps them. From feature level 6 on.
+//! Nodes and quotas that have ended, and for how long the map keeps them.
 //!
 //! A node has ended when it is gone or removed, and has no replica. A quota has ended when no keyspace or user has its name.
 //! The driver's leader proposes a [`Sweep`] when something has ended, and again when its time is over. The time of the first

@@ -1,18 +1,17 @@
 //! The limits of the placement driver, and the checks of names, nodes and split points against them.
 //!
 //! The driver checks each command while it applies it. So these limits are part of the stored format: two releases that
-//! run together must have the same ones.
+//! run together must have the same ones. `state::rules` has the stricter ones with which old entries are replayed.
 
 use super::access::{ALL, ANONYMOUS, Right, Role, User, is_plain_id, role_id, role_name};
 use super::command::{Field, Refusal, RegisterNode, SplitPoints};
 use super::map::{ETCD_KEYSPACE, Node, Standing, WEIGHT_MILLI_DEFAULT, etcd_store_name, is_etcd_store};
 use bytes::Bytes;
-use meridian_base::feature::Level;
 use meridian_base::key::{KeyKind, Layout, NodeId, Span, integer_key, position_of_token, printable};
 use meridian_base::words::counted;
 use std::ops::RangeInclusive;
 
-pub use meridian_map::DEFAULT_KEYSPACE;
+pub use meridian_map::{DEFAULT_KEYSPACE, KEYSPACES_MAX};
 
 /// Most bytes of a keyspace's name.
 pub const NAME_BYTES_MAX: usize = 64;
@@ -32,8 +31,6 @@ pub const PARTITIONS_PER_CREATE_MAX: usize = 1_024;
 pub const SPLIT_POINT_BYTES_MAX: usize = 1_024;
 /// Most nodes in the map, with those that have [ended](crate::ended) and not left it yet.
 pub const NODES_MAX: usize = 10_000;
-/// Most keyspaces at one time; see [`at_level`].
-pub const KEYSPACES_MAX: usize = meridian_map::KEYSPACES_MAX / 4;
 /// Longest history of a keyspace: one day.
 pub const HISTORY_MS_MAX: u64 = 86_400_000;
 /// Most zones that a keyspace names for its leaders.
@@ -45,18 +42,18 @@ pub const PARTITIONS_MAX: usize = 200_000;
 /// They become one log entry, so they are sent to other nodes in one message and written to the disk at once. At most
 /// 32 MiB of messages can wait for a connection. Clients of the partition wait during the merge.
 pub const MERGE_BYTES_MAX: u64 = 8 << 20;
-/// Most users at one time, and most roles; see [`at_level`].
-pub const USERS_MAX: usize = 1_000;
+/// Most users at one time, and most roles. Each store of etcd's API needs one of each.
+pub const USERS_MAX: usize = 4_000;
 /// Most grants of a user.
 pub const GRANTS_MAX: usize = 100;
-/// Most permissions of a role from feature level 5 on. Below, it is [`GRANTS_MAX`].
+/// Most permissions of a role.
 pub const PERMISSIONS_MAX: usize = 1_000;
 /// Most common names of a user.
 pub const COMMON_NAMES_MAX: usize = 16;
 /// Most bytes of a common name. X.509 allows 64 characters.
 pub const COMMON_NAME_BYTES_MAX: usize = 256;
-/// Most quotas of keyspaces and users together; see [`at_level`].
-pub const QUOTAS_MAX: usize = 2_048;
+/// Most quotas of keyspaces and users together.
+pub const QUOTAS_MAX: usize = 8_192;
 /// Most tokens of a user.
 pub const TOKENS_MAX: usize = 100;
 /// Most bytes of the id of a token.
@@ -64,28 +61,22 @@ pub const TOKEN_ID_BYTES_MAX: usize = 16;
 /// The quota with which a named store of etcd's API begins, as an etcd does. A full node would stop the writes of all its stores.
 pub const STORE_QUOTA_BYTES: u64 = 2 << 30;
 
-/// The limit of keyspaces, users or quotas in a cluster with this feature level. Each store of etcd's API needs one of each.
-#[must_use]
-pub fn at_level(limit: usize, level: Level) -> usize {
-    if level >= Level::FOURTH { 4 * limit } else { limit }
-}
-
 fn field(field: Field, why: String) -> Refusal {
     Refusal::FieldInvalid { field, why }
 }
 
-/// Checks a keyspace's name, in a cluster with this feature level.
+/// Checks a keyspace's name.
 ///
 /// # Errors
 /// [`Refusal::NameInvalid`].
-pub fn check_name(name: &str, level: Level) -> Result<(), Refusal> {
-    match etcd_store_name(name).filter(|_| level >= Level::FOURTH) {
+pub fn check_name(name: &str) -> Result<(), Refusal> {
+    match etcd_store_name(name) {
         Some(store) if name.len() > NAME_BYTES_MAX => {
             let most = NAME_BYTES_MAX - (name.len() - store.len());
             Err(Refusal::NameInvalid(format!("the name of a store has at most {most} bytes")))
         }
         Some(store) => check_word("store", store, true),
-        None if name == ETCD_KEYSPACE && level >= Level::THIRD => Ok(()),
+        None if name == ETCD_KEYSPACE => Ok(()),
         None => check_word("keyspace", name, false),
     }
 }
@@ -96,21 +87,20 @@ pub fn check_name(name: &str, level: Level) -> Result<(), Refusal> {
 /// [`Refusal::NameInvalid`].
 pub fn check_store(keyspace: &str) -> Result<(), Refusal> {
     if is_etcd_store(keyspace) {
-        return check_name(keyspace, Level::FOURTH);
+        return check_name(keyspace);
     }
     Err(Refusal::NameInvalid(format!("{} is neither _etcd nor _etcd.NAME", printable(keyspace.as_bytes()))))
 }
 
 /// Checks the id and the record of a role.
-pub(super) fn check_role(id: &str, role: &Role, level: Level) -> Result<(), Refusal> {
+pub(super) fn check_role(id: &str, role: &Role, permissions_max: usize) -> Result<(), Refusal> {
     let refuse = |why: String| Err(field(Field::User, why));
     let name = role_name(&role.keyspace, id);
     if name.is_empty() || name.len() > NAME_BYTES_MAX || name.chars().any(char::is_control) {
         return refuse(format!("the name of a role has 1 to {NAME_BYTES_MAX} bytes, and no control character"));
     }
-    let most = if level >= Level::FIFTH { PERMISSIONS_MAX } else { GRANTS_MAX };
-    if role.grants.len() > most {
-        return refuse(format!("a role has at most {most} permissions"));
+    if role.grants.len() > permissions_max {
+        return refuse(format!("a role has at most {permissions_max} permissions"));
     }
     let store = &role.keyspace;
     if !store.is_empty() {
@@ -132,12 +122,8 @@ pub(super) fn check_role(id: &str, role: &Role, level: Level) -> Result<(), Refu
     Ok(())
 }
 
-/// From feature level 4 on, the name may begin with a digit: Kamaji names its users after UUIDs.
-pub(super) fn check_user_name(name: &str, level: Level) -> Result<(), Refusal> {
-    check_word("user", name, level >= Level::FOURTH)
-}
-
-fn check_word(what: &str, name: &str, may_begin_with_digit: bool) -> Result<(), Refusal> {
+/// Checks a name. `what` is the kind of thing that has it.
+pub(super) fn check_word(what: &str, name: &str, may_begin_with_digit: bool) -> Result<(), Refusal> {
     let allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b"._-".contains(&byte);
     let refuse = |why: &str| Err(Refusal::NameInvalid(format!("{what} name {}: {why}", printable(name.as_bytes()))));
     if name.starts_with('_') {
@@ -157,8 +143,9 @@ fn check_word(what: &str, name: &str, may_begin_with_digit: bool) -> Result<(), 
 ///
 /// # Errors
 /// [`Refusal::NameInvalid`], [`Refusal::FieldInvalid`].
-pub fn check_user(name: &str, user: &User, level: Level) -> Result<(), Refusal> {
-    check_user_name(name, level)?;
+pub fn check_user(name: &str, user: &User) -> Result<(), Refusal> {
+    // Kamaji names its users after UUIDs, which may begin with a digit.
+    check_word("user", name, true)?;
     let refuse = |why: String| Err(field(Field::User, why));
     if user.grants.len() > GRANTS_MAX || user.tokens.len() > TOKENS_MAX {
         return refuse(format!("a user has at most {GRANTS_MAX} grants and {TOKENS_MAX} tokens"));
@@ -175,7 +162,7 @@ pub fn check_user(name: &str, user: &User, level: Level) -> Result<(), Refusal> 
     check_common_names(name, user.common_names())?;
     for grant in &user.grants {
         if grant.keyspace != ALL {
-            check_name(&grant.keyspace, level)?;
+            check_name(&grant.keyspace)?;
         }
         if grant.right() == Right::Nothing {
             return refuse("a grant has one of the rights read, write and admin".to_owned());

@@ -4,7 +4,7 @@
 //! what is useful, and never for what must be correct.
 //!
 //! A report has about ten bytes per partition: a list of [`PartitionLoad`]s, ordered by id, in variable-length
-//! integers. From feature level 6 on, the bytes of remembered answers follow.
+//! integers. The bytes of remembered answers follow.
 
 use super::{
     codec::{self, DecodeError},
@@ -44,7 +44,7 @@ pub struct PartitionLoad {
     pub writes_per_s: u32,
     /// Bytes read and written per second. Other CPU time is counted as the bytes that would cost as much.
     pub traffic_per_s: u32,
-    /// Bytes of the answers that it remembers for its clients. 0 below feature level 6.
+    /// Bytes of the answers that it remembers for its clients.
     #[serde(skip)]
     pub answer_bytes: u64,
 }

@@ -3,8 +3,8 @@
 //! Format 3 finds fields by their position, so nothing can be added to it. In format 4, field 1 has the value in
 //! format 3, and everything newer has a field of its own. A later release can add fields.
 //!
-//! Encoders use format 4 only if the value does not fit into format 3. So all releases can read everything until the
-//! cluster uses something new, which needs a higher [feature level](meridian_base::feature).
+//! Encoders use format 4 only if the value does not fit into format 3. A new field or command needs a new
+//! [feature level](meridian_base::feature).
 //!
 //! Never change the number or the type of a field.
 
@@ -40,7 +40,7 @@ pub(super) struct StateMessage {
     pub(super) ended: Option<Ended>,
 }
 
-/// A report of loads, or an answer with loads. From feature level 6 on.
+/// A report of loads, or an answer with loads.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(super) struct LoadsMessage {
     #[prost(bytes = "bytes", tag = "1")]

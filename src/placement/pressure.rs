@@ -56,7 +56,7 @@ pub struct Pressure {
     /// That partition, if there is an obstacle.
     #[prost(uint64, tag = "5")]
     pub partition: u64,
-    /// With [`Resource::Core`]: its worker threads. 0 before release 0.7.
+    /// With [`Resource::Core`]: its worker threads.
     #[prost(uint32, tag = "6")]
     pub workers: u32,
 }

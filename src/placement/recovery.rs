@@ -32,7 +32,6 @@ use super::{
     partition::{MergeTask, Partition, PendingMerge},
 };
 use bytes::Bytes;
-use meridian_base::feature::Level;
 use meridian_base::key::{DRIVER, Epoch, NodeId, PartitionId, Replica, ReplicaId, SEED_INDEX};
 use meridian_base::words::{counted, verb};
 pub use pending::Settled;
@@ -138,9 +137,6 @@ pub struct Survivor {
 }
 
 impl BeginEmpty {
-    /// The feature level that allows it.
-    pub const LEVEL: Level = Level::SEVENTH;
-
     /// The command that puts the new replica on `node`.
     #[must_use]
     pub fn new(map: &Map, partition: &Partition, node: NodeId, wall_ms: u64) -> Self {

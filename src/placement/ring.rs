@@ -10,7 +10,7 @@
 //! This is consistent hashing with bounded loads. The load is even, and a node that joins or leaves moves little more
 //! than its own share of the replicas.
 //!
-//! In a cluster of more than [`SMALL_CLUSTER_MAX`] nodes, from feature level 4 on, each replica goes to the least loaded of
+//! In a cluster of more than [`SMALL_CLUSTER_MAX`] nodes, each replica goes to the least loaded of
 //! several candidates, and nodes keep few [partners](partnerships).
 //!
 //! [`Ring`] has the tokens. [`Placer`] places partitions one after another, and counts what each node has.
@@ -258,7 +258,7 @@ pub struct Placer {
     /// For each slot, the last walk that met it. Saves clearing a list of flags for each partition.
     seen: Vec<u64>,
     walks: u64,
-    /// `None`: the cluster is small, or has an older feature level.
+    /// `None`: the cluster is small, or [`Self::among_partners`] was not called.
     partnerships: Option<Partnerships>,
 }
 

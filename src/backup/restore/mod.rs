@@ -35,7 +35,6 @@ use futures_util::future::{LocalBoxFuture, try_join_all};
 use marks::Marks;
 use meridian_base::{
     error::Error,
-    feature::Level,
     key::{Layout, Span},
 };
 use meridian_client::query::split_span;
@@ -235,7 +234,7 @@ fn choose<'a>(
             ));
         }
         let name = options.name_of(old);
-        limits::check_name(&name, Level::LATEST).map_err(|refusal| BackupError::Usage(refusal.to_string()))?;
+        limits::check_name(&name).map_err(|refusal| BackupError::Usage(refusal.to_string()))?;
         if is_etcd_store(&name) && !is_etcd_store(old) {
             return Err(BackupError::Usage(format!(
                 "only a backup of a store of etcd's API can be restored as {name}"

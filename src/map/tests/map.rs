@@ -183,7 +183,7 @@ fn delta_bytes_are_golden() {
         ]
         .concat()
     );
-    let upgraded = MapDelta { feature_level: Level::SECOND, ..delta };
+    let upgraded = MapDelta { feature_level: Level::from_number(2), ..delta };
     assert_eq!(hex(&upgraded.encode()), "040a0e030163010405000000010301ac021002");
     assert_eq!(MapDelta::decode(&upgraded.encode()).as_ref(), Ok(&upgraded));
     let encrypted = MapDelta { requires_tls: true, ..upgraded };

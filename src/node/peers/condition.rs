@@ -253,8 +253,6 @@ impl Condition {
             versions_ahead_ms: self.ahead.iter().map(|one| (PartitionId(one.partition), one.ahead_ms)).collect(),
             shortens_history: self.shortens_history(),
             snapshots_wait: self.snapshots_wait,
-            has_etcd_port: self.has_etcd_port,
-            refuses_watches: self.refuses_watches(),
             host: self.is_host_checked.then(|| Kind::of_host().filter_map(told).collect()),
             settings: self.settings.clone(),
             checks: self.checks.clone(),

@@ -139,8 +139,7 @@ fn oldest_that_helps(sizes: &[(KeyspaceId, u64)], limit: u64) -> Option<Keyspace
 fn due(map: &Map, now_ms: u64) -> Vec<KeyspaceId> {
     let (mut keyspaces, mut partitions) = (map.keyspaces().len(), map.partition_table().len());
     let due = map.policies().dropped().into_iter().take_while(|(id, dropped)| {
-        let is_crowded = keyspaces > limits::at_level(limits::KEYSPACES_MAX, map.feature_level()) / 4 * 3
-            || partitions > limits::PARTITIONS_MAX / 4 * 3;
+        let is_crowded = keyspaces > limits::KEYSPACES_MAX / 4 * 3 || partitions > limits::PARTITIONS_MAX / 4 * 3;
         (keyspaces, partitions) = (keyspaces - 1, partitions - map.partitions_of(*id).count());
         is_crowded || dropped.kept_until_ms <= now_ms
     });

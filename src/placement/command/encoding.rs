@@ -3,7 +3,7 @@
 use super::{Answer, Command};
 use crate::{
     codec::{self, DecodeError},
-    messages::{self, BeginEmpty, CommandMessage, NewCommand},
+    messages::{self, CommandMessage, NewCommand},
 };
 use bytes::Bytes;
 use meridian_base::{feature::Level, key::KeyspaceId};
@@ -13,7 +13,9 @@ impl Command {
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let new = match self {
-            Self::Bootstrap { feature_level, is_closed, requires_tls, .. } if *feature_level > Level::FIRST => {
+            Self::Bootstrap { feature_level, is_closed, requires_tls, .. }
+                if !codec::is_of_format_3(*feature_level) =>
+            {
                 let (format3, feature_level) = (codec::encode(self), feature_level.number());
                 let (is_closed, requires_tls) = (*is_closed, *requires_tls);
                 let message = CommandMessage { format3, feature_level, is_closed, new: None, requires_tls };
@@ -52,29 +54,6 @@ impl Command {
             _ => return codec::encode(self),
         };
         codec::encode_message(&CommandMessage { new: Some(new), ..CommandMessage::default() })
-    }
-
-    /// The feature level that a node has to know to read this command.
-    #[must_use]
-    pub fn feature_level(&self) -> Level {
-        match self {
-            Self::Bootstrap { feature_level: level, .. } | Self::RaiseFeatureLevel(level) => *level,
-            Self::SetUser(asked) if !asked.granted_in.is_empty() => Level::FIFTH,
-            Self::SetUser(asked) if asked.user.as_ref().is_some_and(|user| user.common_names.is_some()) => Level::FIFTH,
-            Self::SetRole(asked) if asked.role.as_ref().is_some_and(|role| !role.keyspace.is_empty()) => Level::FIFTH,
-            Self::SetUser(asked) if asked.user.as_ref().is_some_and(|user| user.etcd.is_some()) => Level::FOURTH,
-            Self::RequireTls | Self::SetUser(_) => Level::SECOND,
-            Self::SetHistory { .. } | Self::SetQuota(_) => Level::THIRD,
-            Self::DropAndKeep(_) | Self::RestoreKeyspace { .. } | Self::PurgeKeyspace(_) => Level::THIRD,
-            Self::SetReplicas { .. } | Self::SetRole(_) => Level::FOURTH,
-            Self::RetireStore(asked) if asked.counted_max.is_some() => crate::store_names::SMALL_REVISIONS,
-            Self::ReportBackup(_) | Self::MarkKeyspace(_) | Self::RetireStore(_) => Level::FIFTH,
-            Self::SetLeaderZones { .. } | Self::CreateWithLeaderZones { .. } => Level::FIFTH,
-            Self::Sweep(_) => Level::SIXTH,
-            Self::BeginEmpty(asked) if asked.has_old_copy || asked.split_at.is_some() => Level::OLD_COPIES,
-            Self::BeginEmpty(_) => BeginEmpty::LEVEL,
-            _ => Level::FIRST,
-        }
     }
 
     /// Reads what [`Command::encode`] wrote.

@@ -33,7 +33,7 @@ pub struct Checks {
     /// The differences between its own replicas and those of other nodes.
     #[prost(message, repeated, tag = "10")]
     pub differences: Vec<Difference>,
-    /// Those of `stopped` whose files are damaged. Since release 0.7.
+    /// Those of `stopped` whose files are damaged.
     #[prost(uint64, repeated, tag = "11")]
     pub unreadable: Vec<u64>,
 }

@@ -137,7 +137,7 @@ fn still_answering(view: &View<'_>) -> Option<Finding> {
     let ids = Vec::from_iter(ids);
     let nodes = Vec::from_iter(nodes);
     let what = format!("replicas on {} differ from the majority: {}", words::all_of(&nodes), words::partitions(&ids));
-    let details = "A node stops such a replica by itself, unless its release is older than 0.6";
+    let details = "A node stops such a replica by itself";
     (!ids.is_empty()).then(|| Kind::ReplicasDiffer.finding(what, REPAIR_BY_HAND, details).on(&nodes).of(&ids))
 }
 

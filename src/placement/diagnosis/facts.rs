@@ -46,7 +46,7 @@ pub struct NodeFacts {
     pub contact: Contact,
     /// How long its process has run, in milliseconds.
     pub runs_ms: u64,
-    /// The nodes from which it hears nothing. `None`: it does not tell, because its release is older.
+    /// The nodes from which it hears nothing. `None`: it has not told, or it is the node that looks.
     pub unheard: Option<BTreeSet<NodeId>>,
     /// Whether it hears all nodes besides the `unheard`. In a large cluster, most nodes listen only to their partners.
     pub hears_the_rest: bool,
@@ -76,19 +76,15 @@ pub struct NodeFacts {
     pub shortens_history: bool,
     /// Whether snapshots for its replicas have waited long for memory.
     pub snapshots_wait: bool,
-    /// Whether it has the port of etcd's API. `None`: it does not tell, because its release is older.
-    pub has_etcd_port: Option<bool>,
-    /// Whether it has lately refused a watch of etcd's API, for lack of a replica.
-    pub refuses_watches: bool,
     /// How far its wall clock is ahead of the one of the node that looks, in milliseconds.
     pub clock_ms: Option<i64>,
     /// Some partitions that it leads, each with how far its versions are ahead of the median of the wall clocks.
     pub versions_ahead_ms: BTreeMap<PartitionId, u64>,
-    /// The faults of its surroundings, with their causes. `None`: it has not checked them, or its release is older.
+    /// The faults of its surroundings, with their causes. `None`: it has not checked them, or has not told.
     pub host: Option<BTreeMap<Kind, String>>,
-    /// Its values of the [shared settings](super::SharedSetting). Empty if its release is older.
+    /// Its values of the [shared settings](super::SharedSetting). Empty until it has told them.
     pub settings: Vec<u64>,
-    /// The checks of its data. `None` if its release is older.
+    /// The checks of its data. `None` until it has told of them.
     pub checks: Option<Checks>,
     /// What it is short of.
     pub pressure: Option<Pressure>,
@@ -124,8 +120,6 @@ impl Default for NodeFacts {
             disk_left_percent: None,
             shortens_history: false,
             snapshots_wait: false,
-            has_etcd_port: None,
-            refuses_watches: false,
             clock_ms: None,
             versions_ahead_ms: BTreeMap::new(),
             host: None,

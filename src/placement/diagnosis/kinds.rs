@@ -254,8 +254,6 @@ kinds! {
         Warning => alert("MeridianClusterOpen", "15m");
     /// The answering node accepts requests without a token from other machines.
     AnonymousRequests = "anonymous_requests", "security.md#open-clusters", Warning => alert("MeridianClusterOpen", "15m");
-    /// Below feature level 4, nodes without a replica of the store refuse watches of etcd's API.
-    EtcdWatchesRefused = "etcd_watches_refused", "upgrade.md#feature-levels", Warning => None;
     /// A store of etcd's API has a revision with 15 or more digits, which programs in Lua round.
     EtcdRevisionLarge = "etcd_revision_large", "../use/etcd-backups.md#the-way-down", Warning => None;
     /// Shared roles or `root` give permissions across etcd stores.

@@ -20,14 +20,12 @@
 //! | `checks`, `damage` | what nodes tell of the checks of their data; the findings about that |
 //! | `rebuild` | when a damaged replica leaves its group |
 //! | `settings` | the findings about settings that differ between nodes |
-//! | `etcd` | the findings about the port of etcd's API |
 //! | `leader_zones` | why partitions are not led in the zones of their keyspaces |
 //! | `partition` | the state of one partition, and its reasons |
 
 mod causes;
 mod checks;
 mod damage;
-mod etcd;
 pub mod facts;
 pub mod figures;
 pub mod findings;
@@ -89,7 +87,6 @@ pub fn diagnose(map: &Map, facts: &Facts, lost: &BTreeSet<NodeId>) -> Diagnosis 
     findings.extend(loading::all(&view));
     findings.extend(findings::all(&view, &figures));
     findings.extend(overload::all(&view));
-    findings.extend(etcd::watches(&view));
     findings.extend(leader_zones::all(&view));
     findings.extend(settings::all(&view));
     findings.sort_by_key(|finding| finding.level);

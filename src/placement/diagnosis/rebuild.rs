@@ -1,7 +1,7 @@
 //! Decides when a damaged replica leaves its group. The planner then adds a new one, as for any partition that lacks a member.
 //!
 //! A damaged replica is never emptied and filled again under its id. It would vote without the entries and the vote that it had
-//! acknowledged. The new replica has a new id, and votes only after it has caught up. Nodes of all releases know these steps.
+//! acknowledged. The new replica has a new id, and votes only after it has caught up.
 //!
 //! Invariants:
 //! * a replica leaves only while a majority of the members is sound, and its files go only after its group has committed that;

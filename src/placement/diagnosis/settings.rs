@@ -54,7 +54,7 @@ impl SharedSetting {
         }
     }
 
-    /// Its value among those that a node has told. `None` if the node's release is older.
+    /// Its value among those that a node has told. `None` if the node has not told this one.
     #[must_use]
     pub fn among(self, told: &[u64]) -> Option<u64> {
         told.get(self as usize).copied()
@@ -127,7 +127,7 @@ mod tests {
     fn settings_that_differ_are_named_with_their_values_and_nodes() {
         let usual = [300_000, 0, 3_600_000, 300_000, 150, 600, 900];
         let other = [300_000, 65_536, 3_600_000, 300_000, 150, 600, 4_500];
-        assert_eq!(differences([&usual, &usual, &usual, &[]]), [""; 0], "an older release tells nothing");
+        assert_eq!(differences([&usual, &usual, &usual, &[]]), [""; 0], "n4 has told nothing yet");
         let expected = [
             "the setting split_bytes differs between nodes: auto on n2 and n3; 65536 on n1",
             "the setting raft.election_max_ms differs between nodes: 900 on n2 and n3; 4500 on n1",

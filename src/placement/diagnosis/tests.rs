@@ -501,7 +501,7 @@ fn a_node_that_only_receives_new_replicas_leaves_the_cluster_healthy() {
 }
 
 #[test]
-fn a_differing_replica_of_an_older_node_is_known_from_the_others_and_leaves_only_a_sound_majority() {
+fn a_differing_replica_that_still_runs_is_known_from_the_others_and_leaves_only_a_sound_majority() {
     let state = cluster_of(3);
     let partition = data(&state).next().unwrap();
     let wrong = partition.replica_on(NodeId(3)).unwrap();

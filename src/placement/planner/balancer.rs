@@ -17,7 +17,6 @@
 //! Invariants:
 //! * it changes a partition only if no other change of it is under way and all its members are alive. So no step lowers
 //!   the number of live members above the quorum (`set_target`);
-//! * below feature level 4, it never changes the store of etcd's API ([`super::etcd`]);
 //! * a step never leaves a partition in fewer zones;
 //! * it takes no preferred leader out of the [zones of its keyspace](crate::leader_zones), and no last replica out of
 //!   one of them. It leaves a partition alone that is yet to be moved there. So it never undoes a step of `plan_members`;

@@ -25,7 +25,7 @@ fn names(zones: &str) -> Vec<String> {
 /// A cluster with a node for each letter, which names its zone.
 fn cluster(zones: &str) -> (State, Liveness) {
     let zones: Vec<&str> = (0..zones.len()).map(|at| &zones[at..=at]).collect();
-    let mut state = cluster_at(Level::FIFTH, &zones);
+    let mut state = cluster_at(Level::LATEST, &zones);
     let alive = liveness(1..=zones.len() as u64, &[]);
     settle(&mut state, &alive);
     (state, alive)
@@ -258,7 +258,6 @@ fn the_commands_keep_their_bytes() {
         (create, "04ba01110a0c03016b018080400003000100120161"),
     ] {
         assert_eq!(hex(&command.encode()), bytes);
-        assert_eq!(command.feature_level(), Level::FIFTH);
         assert_eq!(Command::decode(&command.encode()), Ok(command));
     }
 }

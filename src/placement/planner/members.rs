@@ -22,7 +22,6 @@
 //!   [`ALIVE_AFTER_MS`](crate::liveness::ALIVE_AFTER_MS).
 
 use super::{
-    etcd::needless_for_etcd,
     leader_zones::{self, Need},
     surplus::{Chooser, could_go_on},
 };
@@ -35,11 +34,8 @@ use crate::{
     ring::{Placer, Ring},
     state::{DRIVER_REPLICAS_MAX, State},
 };
+use meridian_base::key::{DRIVER, NodeId, PartitionId, Replica};
 use meridian_base::words::counted;
-use meridian_base::{
-    feature::Level,
-    key::{DRIVER, NodeId, PartitionId, Replica},
-};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Most member changes under way at one time, in all partitions together. A cluster with more nodes allows one for
@@ -165,9 +161,6 @@ fn why_cancel(state: &State, partition: &Partition, liveness: &Liveness) -> Opti
 /// leader of such a partition removes no member meanwhile.
 fn remove_others(state: &State, liveness: &Liveness) -> Vec<Decision> {
     let map = state.map();
-    if map.feature_level() < Level::FOURTH {
-        return Vec::new();
-    }
     let is_stuck = |partition: &&Partition| {
         let fails = |node: NodeId| liveness.is_dead(node) || liveness.is_behind(partition.id, node);
         partition.target.iter().filter(|replica| !fails(replica.node)).count() <= partition.target.len() / 2
@@ -242,12 +235,7 @@ fn repair(state: &State, liveness: &Liveness, under_way: &mut UnderWay, steps_ma
                 let full = liveness.full.iter().copied().filter(|_| avoids_full);
                 not_alive(state, liveness).into_iter().chain(full).collect::<BTreeSet<_>>()
             };
-            let mut for_etcd = map
-                .is_pinned_for_etcd(partition.keyspace)
-                .then(|| state.placer(&(&avoided() | &needless_for_etcd(map, liveness, &kept, replicas)), None));
-            let placer = for_etcd
-                .as_mut()
-                .unwrap_or_else(|| placers.entry(avoids_full).or_insert_with(|| state.placer(&avoided(), None)));
+            let placer = placers.entry(avoids_full).or_insert_with(|| state.placer(&avoided(), None));
             // The placer has counted this partition on all nodes of its target, the first one as leader. Count it on the
             // kept nodes.
             placer.vacate(partition.target.iter().map(|replica| replica.node));

@@ -22,7 +22,7 @@ pub(crate) fn process(id: u64, zone: &str) -> RegisterNode {
 
 /// A cluster whose nodes, n1 first, are in these zones, and whose groups have all reported.
 pub(crate) fn cluster(zones: &[&str]) -> State {
-    cluster_at(Level::FIRST, zones)
+    cluster_at(Level::LATEST, zones)
 }
 
 /// The same at another feature level.

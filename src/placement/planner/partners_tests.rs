@@ -15,6 +15,8 @@ use meridian_base::{
 use std::collections::BTreeSet;
 
 const ZONES: [&str; 3] = ["a", "b", "c"];
+/// A level whose entries have placed replicas without regard to partners.
+const WITHOUT_PARTNERS: Level = Level::from_number(3);
 
 fn cluster(level: Level, nodes: usize, zones: usize, partitions: u32) -> State {
     let mut state = cluster_at(level, &ZONES[..zones].iter().copied().cycle().take(nodes).collect::<Vec<_>>());
@@ -59,7 +61,7 @@ fn balance(state: &mut State, liveness: &Liveness) -> usize {
 #[test]
 fn two_dead_nodes_of_a_thousand_rarely_share_a_partition() {
     for zones in [1, 3] {
-        let state = cluster(Level::FOURTH, 1_000, zones, 20_000);
+        let state = cluster(Level::LATEST, 1_000, zones, 20_000);
         let partners = partners(&state);
         let share = partners.iter().sum::<usize>() as f64 / (1_000.0 * 999.0);
         assert!(
@@ -74,10 +76,10 @@ fn two_dead_nodes_of_a_thousand_rarely_share_a_partition() {
 
 #[test]
 fn a_node_that_joins_fifty_others_is_all_that_moves_replicas() {
-    let moved_by_the_ring = balance(&mut cluster(Level::THIRD, 50, 1, 100), &liveness(1..=50, &[]));
+    let moved_by_the_ring = balance(&mut cluster(WITHOUT_PARTNERS, 50, 1, 100), &liveness(1..=50, &[]));
     assert!(moved_by_the_ring > 10, "the first node with room leaves others far below their share");
 
-    let mut state = cluster(Level::FOURTH, 50, 1, 100);
+    let mut state = cluster(Level::LATEST, 50, 1, 100);
     assert_eq!(balance(&mut state, &liveness(1..=50, &[])), 0);
     state.apply(Command::RegisterNode(process(51, "a"))).unwrap();
     let moved = balance(&mut state, &liveness(1..=51, &[]));
@@ -86,7 +88,7 @@ fn a_node_that_joins_fifty_others_is_all_that_moves_replicas() {
 
 #[test]
 fn joins_and_repairs_keep_the_partners_few() {
-    let mut state = cluster(Level::FOURTH, 90, 3, 3_000);
+    let mut state = cluster(Level::LATEST, 90, 3, 3_000);
     state.apply(Command::RegisterNode(process(91, "a"))).unwrap();
     let mut all = liveness(1..=91, &[]);
     let moved = balance(&mut state, &all);
@@ -104,7 +106,7 @@ fn joins_and_repairs_keep_the_partners_few() {
 
 #[test]
 fn an_upgrade_moves_nothing() {
-    let (mut state, all) = (cluster(Level::THIRD, 60, 3, 2_000), liveness(1..=60, &[]));
+    let (mut state, all) = (cluster(WITHOUT_PARTNERS, 60, 3, 2_000), liveness(1..=60, &[]));
     // The first partition was created when there was only one node.
     for _ in 0..10 {
         let decisions = plan_members(&state, &all);
@@ -113,14 +115,14 @@ fn an_upgrade_moves_nothing() {
     }
     balance(&mut state, &all);
     assert!(partners(&state).iter().any(|count| *count > PARTNERS_MAX));
-    state.apply(Command::RaiseFeatureLevel(Level::FOURTH)).unwrap();
+    state.apply(Command::RaiseFeatureLevel(Level::LATEST)).unwrap();
     assert_eq!(balance(&mut state, &all), 0);
     assert_eq!(plan_members(&state, &all), []);
 }
 
 #[test]
 fn partners_are_mutual_and_only_changes_nearby_matter() {
-    let mut state = cluster(Level::FOURTH, 40, 1, 20);
+    let mut state = cluster(Level::LATEST, 40, 1, 20);
     let old = state.map().clone();
     for node in old.nodes().keys() {
         assert!(old.partners_of(*node, 2).iter().all(|partner| old.partners_of(*partner, 2).contains(node)), "{node}");

@@ -1,19 +1,18 @@
 //! A user changes the number of replicas of a keyspace.
 
 use super::{
-    tests::{arrive, cluster_at, create, liveness, perform, settle},
+    tests::{arrive, cluster, create, liveness, perform, settle},
     *,
 };
 use crate::{
     Answer, Balancer, Command, CreateKeyspace, Health, LEASES_KEYSPACE, Loads, Refusal, Reply, SplitPoints, assess,
     planner::balancer::HOLD_MS, planner::etcd::tests::with_store, policies::Dropped,
 };
-use meridian_base::key::hex;
-use meridian_base::key::{KeyKind, KeyspaceId, Layout};
+use meridian_base::key::{KeyKind, KeyspaceId, Layout, hex};
 
 /// Nodes in these zones, all alive, and a keyspace.
 fn with_keyspace(zones: &[&str], replicas: u32, partitions: u32) -> (State, KeyspaceId, Liveness) {
-    let (mut state, alive) = (cluster_at(Level::FOURTH, zones), liveness(1..=zones.len() as u64, &[]));
+    let (mut state, alive) = (cluster(zones), liveness(1..=zones.len() as u64, &[]));
     let keyspace = create(&mut state, replicas, partitions);
     arrive(&mut state);
     settle(&mut state, &alive);
@@ -222,6 +221,6 @@ fn leases_and_new_keyspaces_follow_the_keyspace_default() {
 #[test]
 fn the_command_keeps_its_bytes() {
     let command = Command::SetReplicas { keyspace: KeyspaceId(2), replicas: 5 };
-    assert_eq!((hex(&command.encode()).as_str(), command.feature_level()), ("048a010408021005", Level::FOURTH));
+    assert_eq!(hex(&command.encode()), "048a010408021005");
     assert_eq!(Command::decode(&command.encode()), Ok(command));
 }

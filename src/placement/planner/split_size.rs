@@ -24,10 +24,7 @@
 //! knows no sizes yet, splits nothing that its predecessor would not have split.
 
 use crate::{liveness::Liveness, load::Loads, map::Map, partition::Partition};
-use meridian_base::{
-    feature::Level,
-    key::{DRIVER, Layout},
-};
+use meridian_base::key::{DRIVER, Layout};
 
 /// No partition below this size is split for its size. A replica of this size is copied in a second or two.
 pub const AUTO_BYTES_MIN: u64 = 64 << 20;
@@ -37,8 +34,6 @@ pub const LARGE_BYTES_MIN: u64 = 1 << 30;
 pub const LARGE_BYTES_MAX: u64 = 6 << 30;
 /// Between these sizes, a partition is split at this part of the memory limit.
 const MEMORY_PART: u64 = 10;
-/// From this level on, all nodes catch up within their memory limit.
-const LARGE_PARTITIONS: Level = Level::SEVENTH;
 /// The size of early splits in a hashed keyspace. With rows of 144 bytes, such a split takes about half a second, which is less
 /// than a lease.
 pub const HASHED_BYTES_MAX: u64 = 512 << 20;
@@ -80,11 +75,7 @@ impl<'a> ClusterSize<'a> {
 
         let takers = map.nodes().values().filter(|node| node.standing.takes_replicas());
         let smallest = takers.filter_map(|node| liveness.memory_limits.get(&node.id)).min();
-        let large_bytes = match smallest {
-            _ if map.feature_level() < LARGE_PARTITIONS => LARGE_BYTES_MIN,
-            Some(limit) => large_bytes_for(*limit),
-            None => LARGE_BYTES_MAX,
-        };
+        let large_bytes = smallest.map_or(LARGE_BYTES_MAX, |limit| large_bytes_for(*limit));
         Self { map, nodes, partitions, held: held.map(|held| held / nodes.max(1) as u64), large_bytes }
     }
 

@@ -47,14 +47,12 @@ impl World {
         arrive(&mut state);
         let loads = Loads(state.map().partitions().keys().map(|id| (*id, PartitionLoad::default())).collect());
         let (splits, merges) = (SplitPlanner::new(None), MergePlanner::new(None, MERGE_AFTER_MS));
-        Self { state, keyspace, nodes, loads, splits, merges, now_ms: 0, memory: Vec::new() }
+        Self { state, keyspace, nodes, loads, splits, merges, now_ms: 0, memory: vec![8 * GIB; nodes as usize] }
     }
 
     /// Three nodes that have all rows.
     fn with_memory(limit: u64) -> Self {
-        let mut world = Self { memory: vec![limit; 3], ..Self::new(3, 3) };
-        world.state.apply(Command::RaiseFeatureLevel(LARGE_PARTITIONS)).unwrap();
-        world
+        Self { memory: vec![limit; 3], ..Self::new(3, 3) }
     }
 
     fn liveness(&self) -> Liveness {
@@ -273,10 +271,6 @@ fn the_size_follows_the_memory_of_the_nodes() {
         world.memory.clear();
         assert_eq!(world.settle(), 0, "a new leader has heard of no node yet");
     }
-
-    let mut older = World { memory: vec![51 * GIB; 3], ..World::new(3, 3) };
-    older.grow(3 * GIB, Growth::Even);
-    assert_eq!(older.sizes().len(), 4);
 }
 
 #[test]

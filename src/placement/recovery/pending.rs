@@ -1,7 +1,7 @@
 //! Ends the split or merge of a partition that is to be recovered.
 //!
 //! Usually the partition's own leader reports how such a change ends. After the loss of its quorum, the recovery sends the same
-//! reports in its place. So it needs no new command, and works beside older nodes.
+//! reports in its place. So it needs no new command.
 //!
 //! * A split always completes, because a lost replica may have applied it. Both halves are then recovered, each by itself.
 //! * A merge completes if a replica has applied it. Otherwise it is cancelled, and the right partition still has all its rows.

@@ -4,12 +4,8 @@ use super::{ChangedIds, State, check_room};
 use crate::{
     backups::{Incomplete, MarkKeyspace, Marking, Part, ReportBackup, TARGETS_MAX},
     command::{Answer, Reply},
-    limits,
 };
-use meridian_base::{
-    feature::Level,
-    key::{KeyspaceId, Span},
-};
+use meridian_base::key::{KeyspaceId, Span};
 use prost::Message as _;
 use std::collections::BTreeMap;
 
@@ -41,7 +37,7 @@ impl State {
 
     pub(super) fn mark_keyspace(&mut self, asked: MarkKeyspace, change: &mut ChangedIds) -> Answer {
         let MarkKeyspace { name, marking } = asked;
-        limits::check_name(&name, self.map.feature_level())?;
+        self.rules().check_name(&name)?;
         let marks = &mut self.map.policies_mut().incomplete;
         let old = marks.get(&name);
         let new = marking.and_then(|marking| marking.applied_to(old.cloned()));
@@ -68,7 +64,7 @@ impl State {
 
     /// Notes that the next version of the map may be the first with a recovery.
     pub(super) fn note_recovery(&mut self) {
-        if self.map.feature_level() >= Level::FIFTH {
+        if self.rules().notes_recoveries {
             self.map.policies_mut().last_recovery_version = self.map.version() + 1;
         }
     }
@@ -76,9 +72,6 @@ impl State {
     /// For a new state of [`State::of_survivor`]: marks the positions whose rows the survivor lacks.
     #[must_use]
     pub fn with_losses(mut self, losses: &[(KeyspaceId, Span)], wall_ms: u64) -> Self {
-        if self.map.feature_level() < Level::FIFTH {
-            return self;
-        }
         let mut parts = BTreeMap::<String, Vec<Part>>::new();
         for (id, span) in losses {
             let keyspace = &self.map.keyspaces()[id];
@@ -111,7 +104,6 @@ mod tests {
 
     fn with_rows() -> (State, KeyspaceId) {
         let mut state = cluster(3);
-        state.apply(Command::RaiseFeatureLevel(Level::FIFTH)).unwrap();
         state.apply(create("rows", 3, 1)).unwrap();
         let id = state.map().keyspace_by_name("rows").unwrap().id;
         (state, id)
@@ -234,7 +226,7 @@ mod tests {
             (import(7, 5), "04a2011a0a04726f777312120a002a0e0907000000000000001201651805"),
             (end(keys("a", ""), &[], 7), "04a2010f0a04726f77731a070a030a01611807"),
         ] {
-            assert_eq!((hex(&command.encode()), command.feature_level()), (bytes.to_owned(), Level::FIFTH));
+            assert_eq!(hex(&command.encode()), bytes);
             assert_eq!(Command::decode(&command.encode()), Ok(command));
         }
     }

@@ -8,11 +8,8 @@ use crate::{
     partition::{Partition, Phase},
     ring::{Placer, Ring},
 };
+use meridian_base::key::{DRIVER, Epoch, KeyKind, KeyspaceId, Layout, NodeId, Replica, Span};
 use meridian_base::words::counted;
-use meridian_base::{
-    feature::Level,
-    key::{DRIVER, Epoch, KeyKind, KeyspaceId, Layout, NodeId, Replica, Span},
-};
 use std::collections::{BTreeMap, BTreeSet};
 
 impl State {
@@ -23,9 +20,8 @@ impl State {
         change: &mut ChangedIds,
     ) -> Answer {
         let CreateKeyspace { name, kind, layout, replicas, split_points, avoid } = request;
-        // The first release would refuse this name, so its replicas must not get such a command.
-        if name != LEASES_KEYSPACE || self.map.feature_level() < Level::SECOND {
-            limits::check_name(&name, self.map.feature_level())?;
+        if name != LEASES_KEYSPACE || !self.rules().may_create_leases {
+            self.rules().check_name(&name)?;
         }
         let replicas = limits::replicas(replicas, self.replicas_default)?;
         let spans = limits::spans(kind, layout, &split_points)?;
@@ -42,7 +38,7 @@ impl State {
             return Err(Refusal::NoNodeForReplicas);
         }
         let (keyspaces, partitions) = (self.map.keyspaces().len(), self.map.partition_table().len());
-        let most = limits::at_level(limits::KEYSPACES_MAX, self.map.feature_level());
+        let most = self.rules().keyspaces_max;
         check_room("keyspaces", keyspaces < most, most)?;
         check_room("partitions", partitions + spans.len() <= limits::PARTITIONS_MAX, limits::PARTITIONS_MAX)?;
         self.limit_store(&name, limits::STORE_QUOTA_BYTES, change);
@@ -155,7 +151,7 @@ impl State {
             *demand.entry(self.map.keyspaces()[&partition.keyspace].replicas).or_default() += 1;
         }
         let mut placer = Placer::new(ring, &demand);
-        if self.map.feature_level() >= Level::FOURTH {
+        if self.rules().places_among_partners {
             placer = placer.among_partners();
         }
         for partition in placed() {
@@ -223,7 +219,7 @@ impl State {
 
     /// The keyspace with this name, if there is one.
     pub(super) fn droppable(&self, name: &str) -> Result<Option<&Keyspace>, Refusal> {
-        limits::check_name(name, self.map.feature_level())?;
+        self.rules().check_name(name)?;
         if name == limits::DEFAULT_KEYSPACE {
             return Err(Refusal::NameInvalid(format!("keyspace \"{name}\" cannot be dropped")));
         }

@@ -16,7 +16,10 @@ use crate::{
     partition::{Partition, Phase},
     recovery::{RECOVERIES_MAX, Recovery},
 };
-use meridian_base::key::{DRIVER, Epoch, KeyspaceId, NodeId, PartitionId, ReplicaId, Span};
+use meridian_base::{
+    feature::Level,
+    key::{DRIVER, Epoch, KeyspaceId, NodeId, PartitionId, ReplicaId, Span},
+};
 
 /// The version of the map and the ids of replicas go up by this much.
 const GAP: u64 = 1_000_000;
@@ -86,7 +89,11 @@ impl State {
         let partitions = kept.map(|kept| state.keep(old, survival, kept)).collect();
         let standing = |node: &Node| if node.id == survival.node { Standing::Active } else { Standing::Removed };
         let nodes = old.nodes().values().map(|node| Node { standing: standing(node), ..node.clone() }).collect();
-        let _applied = state.map.apply(MapDelta { to_version: old.version() + GAP, nodes, partitions, ..old.full() });
+
+        // The new group replays no old entry, and has no other node. So nothing needs a lower level.
+        let feature_level = old.feature_level().max(Level::OLDEST);
+        let to_version = old.version() + GAP;
+        let _applied = state.map.apply(MapDelta { to_version, nodes, partitions, feature_level, ..old.full() });
         state.map.check()?;
         Ok(state)
     }

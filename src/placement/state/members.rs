@@ -25,10 +25,7 @@ use crate::{
     limits,
     partition::{Partition, Phase},
 };
-use meridian_base::{
-    feature::Level,
-    key::{Epoch, NodeId, PartitionId, Replica, ReplicaId},
-};
+use meridian_base::key::{Epoch, NodeId, PartitionId, Replica, ReplicaId};
 use std::collections::BTreeSet;
 
 impl State {
@@ -104,7 +101,7 @@ impl State {
         if known.is_stable() {
             let on = |node: &NodeId| partition.replica_on(*node).unwrap_or_else(|| self.fresh_replica(*node));
             partition.target = nodes.iter().map(on).collect();
-        } else if known.is_shrinking() && self.map.feature_level() >= Level::FOURTH {
+        } else if known.is_shrinking() && self.rules().shrinking_may_choose_others {
             partition.target = nodes.iter().filter_map(|node| known.replica_on(*node)).collect();
             if partition.target.len() < nodes.len() || !partition.is_shrinking() {
                 return outdated("members are being removed, and only others can be removed instead".to_owned());

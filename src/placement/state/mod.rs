@@ -2,8 +2,8 @@
 //!
 //! [`State::apply`] executes the commands of the log. This file has the state, its encoding, and the first command,
 //! which forms the cluster. The other commands are in the files below, by subject: nodes, keyspaces, members of
-//! partitions, splits, merges, recoveries, users, policies and sweeps. `survivor` makes a new state for a cluster of which one
-//! node is left.
+//! partitions, splits, merges, recoveries, users, policies and sweeps. `last_node` makes a new state for a cluster of which one
+//! node is left. `rules` has all that depends on the feature level.
 //!
 //! Invariants:
 //! * a refused command changes nothing. An accepted command raises the version of the map by one if it changes the map;
@@ -24,6 +24,7 @@ mod merges;
 mod nodes;
 mod policies;
 mod recoveries;
+mod rules;
 mod splits;
 mod sweeps;
 mod users;
@@ -221,8 +222,7 @@ impl State {
                 Ok(Reply::Reported { changed: change.settings })
             }
             Command::RequireTls => {
-                // Format 3, in which the first feature level is stored, does not have this.
-                change.settings = !self.map.requires_tls() && self.map.feature_level() > Level::FIRST;
+                change.settings = !self.map.requires_tls() && self.rules().may_require_tls;
                 if change.settings {
                     self.map.set_requires_tls(true);
                 }
@@ -280,12 +280,11 @@ impl State {
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let state = StateBytes { map: self.map.full(), replicas_default: self.replicas_default, next: self.next };
-        // The list of recoveries comes after the state, and only if it is not empty. So a release that knows no
-        // recoveries can read the state of a cluster that never had one, and older states can be read here.
+        // The list of recoveries comes after the state, and only if it is not empty.
         let format3 =
             if self.recoveries.is_empty() { codec::encode(&state) } else { codec::encode(&(state, &self.recoveries)) };
         let (feature_level, users) = (self.map.feature_level(), self.map.users().to_message());
-        if feature_level == Level::FIRST && users.is_none() {
+        if codec::is_of_format_3(feature_level) && users.is_none() {
             return format3;
         }
         let (feature_level, requires_tls) = (feature_level.number(), self.map.requires_tls());

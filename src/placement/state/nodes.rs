@@ -13,7 +13,7 @@
 //! A node becomes gone when another process registers with its address. If the node keeps data on disk, that process is
 //! refused, until an operator says that the data is lost (`meridian node replace`).
 //!
-//! From feature level 5 on, a known node with its data may take the address of another. Both then have that address in the
+//! A known node with its data may take the address of another. Both then have that address in the
 //! map, until the other one registers its new address.
 
 use super::{ChangedIds, State, check_room};
@@ -22,7 +22,6 @@ use crate::{
     limits,
     map::{Node, Standing},
 };
-use meridian_base::feature::Level;
 use meridian_base::key::NodeId;
 
 impl State {
@@ -47,7 +46,7 @@ impl State {
         let other = |node: &&Node| node.standing.is_present() && node.uuid != fresh.uuid;
         let holds = |node: &&Node| other(node) && node.address == fresh.address;
         let holder = self.map.nodes().values().filter(holds).min_by_key(|holder| holder.ephemeral).cloned();
-        let may_share = known.is_some() && self.map.feature_level() >= Level::FIFTH;
+        let may_share = known.is_some() && self.rules().nodes_may_share_address;
         if let Some(holder) = holder.as_ref().filter(|holder| !holder.ephemeral && !may_share) {
             return Err(Refusal::AddressTaken { address: fresh.address, node: holder.id });
         }

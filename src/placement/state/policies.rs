@@ -13,12 +13,12 @@ use meridian_base::key::KeyspaceId;
 impl State {
     pub(super) fn set_quota(&mut self, asked: &SetQuota, change: &mut ChangedIds) -> Answer {
         match asked.is_user {
-            true => limits::check_user_name(&asked.name, self.map.feature_level())?,
-            false => limits::check_name(&asked.name, self.map.feature_level())?,
+            true => self.rules().check_user_name(&asked.name)?,
+            false => self.rules().check_name(&asked.name)?,
         }
         let old = self.map.policies().quota(asked.owner());
         let new = asked.applied_to(old);
-        let most = limits::at_level(limits::QUOTAS_MAX, self.map.feature_level());
+        let most = self.rules().quotas_max;
         let has_room = old != Default::default() || self.map.policies().quotas().count() < most;
         check_room("quotas", has_room, most)?;
         change.settings = new != old;
@@ -45,7 +45,7 @@ impl State {
     }
 
     pub(super) fn restore_keyspace(&mut self, id: KeyspaceId, name: String, change: &mut ChangedIds) -> Answer {
-        limits::check_name(&name, self.map.feature_level())?;
+        self.rules().check_name(&name)?;
         if self.map.policies().dropped.contains_key(&id.0) && self.map.is_for_etcd(id) != is_etcd_store(&name) {
             let why = "a store of etcd's API can only be restored as _etcd or _etcd.NAME, and no other keyspace can"
                 .to_owned();
@@ -136,12 +136,10 @@ mod tests {
         policies::{Owner, Quota},
         state::tests::{changes_nothing, cluster, create},
     };
-    use meridian_base::key::hex;
-    use meridian_base::{feature::Level, key::KeyKind};
+    use meridian_base::key::{KeyKind, hex};
 
     fn with_rows() -> (State, KeyspaceId) {
         let mut state = cluster(3);
-        state.apply(Command::RaiseFeatureLevel(Level::THIRD)).unwrap();
         state.apply(create("rows", 3, 2)).unwrap();
         let id = state.map().keyspace_by_name("rows").unwrap().id;
         state.apply(Command::SetHistory { keyspace: id, history_ms: 9 }).unwrap();
@@ -229,7 +227,6 @@ mod tests {
     #[test]
     fn a_store_begins_above_all_that_had_its_name_unless_its_drop_is_undone() {
         let mut state = cluster(3);
-        state.apply(Command::RaiseFeatureLevel(Level::FIFTH)).unwrap();
         let mut copy = state.map().clone();
         state.apply(create_store("_etcd.a")).unwrap();
         let first = retire(&mut state, "_etcd.a", 100);
@@ -250,7 +247,6 @@ mod tests {
     #[test]
     fn a_store_that_begins_empty_begins_above_its_lost_revisions() {
         let mut state = cluster(3);
-        state.apply(Command::RaiseFeatureLevel(Level::SEVENTH)).unwrap();
         state.apply(create_store("_etcd.a")).unwrap();
         let mut copy = state.map().clone();
         let store = copy.etcd_store("_etcd.a").unwrap();
@@ -265,7 +261,6 @@ mod tests {
     /// A cluster that can remember two more names. The others have higher revisions, so they are forgotten last.
     fn with_many_unused_names() -> State {
         let mut state = cluster(3);
-        state.apply(Command::RaiseFeatureLevel(Level::FIFTH)).unwrap();
         let names = state.map.policies_mut().store_names.get_or_insert_default();
         for number in 2..crate::store_names::UNUSED_MAX {
             let asked = RetireStore { name: format!("_etcd.gone{number}"), revision: 1_000, counted_max: None };
@@ -291,10 +286,7 @@ mod tests {
     #[test]
     fn the_revision_of_a_name_keeps_its_bytes() {
         let command = Command::RetireStore(RetireStore { name: "_etcd".into(), revision: 5, counted_max: None });
-        assert_eq!(
-            (hex(&command.encode()), command.feature_level()),
-            ("04aa01090a055f657463641005".to_owned(), Level::FIFTH)
-        );
+        assert_eq!(hex(&command.encode()), "04aa01090a055f657463641005");
         assert_eq!(Command::decode(&command.encode()), Ok(command));
     }
 
@@ -306,7 +298,7 @@ mod tests {
             (restore(KeyspaceId(2), "rows"), "047a0808021204726f7773"),
             (Command::PurgeKeyspace(KeyspaceId(2)), "04800102"),
         ] {
-            assert_eq!((hex(&command.encode()), command.feature_level()), (bytes.to_owned(), Level::THIRD));
+            assert_eq!(hex(&command.encode()), bytes);
             assert_eq!(Command::decode(&command.encode()), Ok(command));
         }
     }

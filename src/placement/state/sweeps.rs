@@ -9,18 +9,14 @@ use crate::{
     map::ETCD_KEYSPACE,
     policies::{Owner, Quota},
 };
-use meridian_base::{feature::Level, key::NodeId};
+use meridian_base::key::NodeId;
 use std::collections::{BTreeMap, BTreeSet};
 
 impl State {
     /// The sweep to propose at this time, if one would change anything.
     #[must_use]
     pub fn due_sweep(&self, now_ms: u64) -> Option<Command> {
-        let level = self.map.feature_level();
-        if level < Level::SIXTH {
-            return None;
-        }
-        let is_crowded = self.map.policies().quotas().count() > limits::at_level(limits::QUOTAS_MAX, level) / 4 * 3;
+        let is_crowded = self.map.policies().quotas().count() > limits::QUOTAS_MAX / 4 * 3;
         let quota_kept_ms = if is_crowded { CROWDED_QUOTA_KEPT_MS } else { QUOTA_KEPT_MS };
         let sweep = Sweep { now_ms, node_kept_ms: NODE_KEPT_MS, quota_kept_ms };
         let mut kept = self.find_ended(now_ms);
@@ -109,12 +105,6 @@ mod tests {
     use meridian_base::key::hex;
     use meridian_base::key::{DRIVER, PartitionId, ReplicaId};
 
-    fn at_level(level: Level) -> State {
-        let mut state = cluster(1);
-        state.apply(Command::RaiseFeatureLevel(level)).unwrap();
-        state
-    }
-
     /// Applies the sweep that is due, as a new leader that has started from a snapshot. Returns whether there was one.
     fn sweep_at(state: &mut State, now_ms: u64) -> bool {
         *state = State::decode(&state.encode()).unwrap();
@@ -158,7 +148,7 @@ mod tests {
 
     #[test]
     fn a_replaced_node_leaves_the_map_after_an_hour_and_is_still_refused() {
-        let mut state = at_level(Level::SIXTH);
+        let mut state = cluster(1);
         let old = restart(&mut state, 1);
         let new = restart(&mut state, 2);
         assert!(sweep_at(&mut state, 7));
@@ -174,21 +164,19 @@ mod tests {
     }
 
     #[test]
-    fn a_node_stays_while_it_has_a_replica_or_the_level_is_lower() {
-        let mut state = at_level(Level::FIFTH);
+    fn a_node_stays_while_it_has_a_replica() {
+        let mut state = cluster(1);
         let with_replica = restart(&mut state, 1);
         state.apply(create("rows", 2, 1)).unwrap();
         let without = restart(&mut state, 2);
         restart(&mut state, 3);
-        assert!(!sweep_at(&mut state, 0));
-        state.apply(Command::RaiseFeatureLevel(Level::SIXTH)).unwrap();
         assert!(sweep_at(&mut state, 0) && sweep_at(&mut state, NODE_KEPT_MS));
         assert!(state.map().node(with_replica).is_some() && state.map().has_forgotten(without));
     }
 
     #[test]
     fn more_nodes_than_the_limit_come_and_go() {
-        let mut state = at_level(Level::SIXTH);
+        let mut state = cluster(1);
         for start in 0..=limits::NODES_MAX as u64 {
             assert_eq!(restart(&mut state, start), NodeId(start + 2));
             if let Some(sweep) = state.due_sweep(start * NODE_KEPT_MS) {
@@ -200,7 +188,7 @@ mod tests {
 
     #[test]
     fn a_cluster_that_continues_from_one_node_does_not_use_a_forgotten_id_again() {
-        let mut state = at_level(Level::SIXTH);
+        let mut state = cluster(1);
         let node = restart(&mut state, 1);
         for standing in [Standing::Leaving, Standing::Removed] {
             state.apply(Command::SetStanding { node, standing }).unwrap();
@@ -222,7 +210,7 @@ mod tests {
 
     #[test]
     fn a_quota_goes_after_forty_days_without_its_owner() {
-        let mut state = at_level(Level::SIXTH);
+        let mut state = cluster(1);
         state.apply(create("dropped", 1, 1)).unwrap();
         for name in [ETCD_KEYSPACE, "default", "dropped", "gone", "monthly"] {
             set_quota(&mut state, name, false);
@@ -241,8 +229,8 @@ mod tests {
 
     #[test]
     fn quotas_without_owners_go_after_an_hour_if_their_places_are_needed() {
-        let mut state = at_level(Level::SIXTH);
-        for number in 0..=limits::QUOTAS_MAX * 3 {
+        let mut state = cluster(1);
+        for number in 0..=limits::QUOTAS_MAX / 4 * 3 {
             state
                 .map
                 .policies_mut()
@@ -256,6 +244,5 @@ mod tests {
     fn a_sweep_keeps_its_bytes() {
         let command = Command::Sweep(Sweep { now_ms: 5, node_kept_ms: 6, quota_kept_ms: 7 });
         assert_eq!(hex(&command.encode()), "04c20106080510061807");
-        assert_eq!(command.feature_level(), Level::SIXTH);
     }
 }

@@ -16,10 +16,9 @@ pub(crate) fn process(id: u64, zone: &str) -> RegisterNode {
     }
 }
 
-fn bootstrap() -> Command {
-    let (cluster_id, feature_level) = ("c1".to_owned(), Level::FIRST);
+fn bootstrap(feature_level: Level) -> Command {
     Command::Bootstrap {
-        cluster_id,
+        cluster_id: "c1".to_owned(),
         node: process(1, "a"),
         replicas_default: 0,
         feature_level,
@@ -41,8 +40,13 @@ pub(crate) fn create(name: &str, replicas: u32, partitions: u32) -> Command {
 
 /// A cluster of `n` nodes.
 pub(crate) fn cluster(n: u64) -> State {
+    cluster_at(Level::LATEST, n)
+}
+
+/// The same at another feature level.
+pub(crate) fn cluster_at(level: Level, n: u64) -> State {
     let mut state = State::new();
-    state.apply(bootstrap()).expect("first command");
+    state.apply(bootstrap(level)).expect("first command");
     for id in 2..=n {
         state.apply(Command::RegisterNode(process(id, "a"))).expect("new node");
     }
@@ -71,8 +75,11 @@ fn nothing_works_before_bootstrap() {
 #[test]
 fn bootstrap_forms_the_cluster_once() {
     let mut state = State::new();
-    assert_eq!(state.apply(bootstrap()), Ok(Reply::Bootstrapped { cluster_id: "c1".to_owned(), created: true }));
-    let (cluster_id, feature_level) = ("c2".to_owned(), Level::SECOND);
+    assert_eq!(
+        state.apply(bootstrap(Level::LATEST)),
+        Ok(Reply::Bootstrapped { cluster_id: "c1".to_owned(), created: true })
+    );
+    let (cluster_id, feature_level) = ("c2".to_owned(), Level::from_number(2));
     let again = Command::Bootstrap {
         cluster_id,
         node: process(9, "a"),
@@ -318,7 +325,7 @@ fn the_history_is_bounded_and_old_versions_get_no_delta() {
 
 #[test]
 fn damaged_state_is_detected() {
-    let mut state = cluster(2);
+    let mut state = cluster_at(Level::FIRST, 2);
     let bytes = state.encode();
     for length in 0..bytes.len() {
         assert!(State::decode(&bytes[..length]).is_err(), "the first {length} bytes");
@@ -329,7 +336,7 @@ fn damaged_state_is_detected() {
 
 #[test]
 fn state_bytes_are_golden() {
-    let mut state = cluster(2);
+    let mut state = cluster_at(Level::FIRST, 2);
     state.apply(create("x", 2, 2)).expect("new");
     let golden = [
         "03026331000302012430303030303030302d303030302d343030302d383030302d3030303030303030303030310768313a373730",
@@ -344,18 +351,18 @@ fn state_bytes_are_golden() {
 
 #[test]
 fn the_feature_level_only_rises_and_reaches_every_copy_of_the_map() {
-    let mut state = cluster(2);
+    let mut state = cluster_at(Level::FIRST, 2);
     let (mut follower, old_bytes) = (state.map().clone(), state.encode());
     let raise = |to| Command::RaiseFeatureLevel(to);
     assert_eq!(changes_nothing(&mut state, raise(Level::FIRST)), Ok(Reply::Reported { changed: false }));
-    assert_eq!(changes_nothing(&mut State::new(), raise(Level::SECOND)), Err(Refusal::NotInitialized));
-    assert_eq!(state.apply(raise(Level::SECOND)), Ok(Reply::Reported { changed: true }));
-    assert_eq!(changes_nothing(&mut state, raise(Level::SECOND)), Ok(Reply::Reported { changed: false }));
+    assert_eq!(changes_nothing(&mut State::new(), raise(Level::from_number(2))), Err(Refusal::NotInitialized));
+    assert_eq!(state.apply(raise(Level::from_number(2))), Ok(Reply::Reported { changed: true }));
+    assert_eq!(changes_nothing(&mut state, raise(Level::from_number(2))), Ok(Reply::Reported { changed: false }));
     assert_eq!(changes_nothing(&mut state, raise(Level::FIRST)), Ok(Reply::Reported { changed: false }));
 
     let delta = state.delta_since(follower.version()).expect("one change ago");
     assert_eq!(follower.apply(MapDelta::decode(&delta.encode()).expect("ours")), DeltaResult::Applied);
-    assert_eq!((&follower, follower.feature_level()), (state.map(), Level::SECOND));
+    assert_eq!((&follower, follower.feature_level()), (state.map(), Level::from_number(2)));
     assert_eq!(Map::decode(&follower.encode()).as_ref(), Ok(state.map()));
 
     let restored = State::decode(&state.encode()).expect("sound");
@@ -366,8 +373,6 @@ fn the_feature_level_only_rises_and_reaches_every_copy_of_the_map() {
 #[test]
 fn tls_is_required_for_ever_and_every_copy_of_the_map_says_so() {
     let mut state = cluster(2);
-    assert_eq!(changes_nothing(&mut state, Command::RequireTls), Ok(Reply::Reported { changed: false }), "first level");
-    state.apply(Command::RaiseFeatureLevel(Level::SECOND)).expect("higher");
     let mut follower = state.map().clone();
     assert_eq!(state.apply(Command::RequireTls), Ok(Reply::Reported { changed: true }));
     assert_eq!(changes_nothing(&mut state, Command::RequireTls), Ok(Reply::Reported { changed: false }));
@@ -379,20 +384,8 @@ fn tls_is_required_for_ever_and_every_copy_of_the_map_says_so() {
 
 #[test]
 fn a_cluster_can_begin_at_any_feature_level() {
-    let mut state = State::new();
-    let Command::Bootstrap { cluster_id, node, replicas_default, .. } = bootstrap() else { unreachable!("it is one") };
-    let feature_level = Level::SECOND;
-    state
-        .apply(Command::Bootstrap {
-            cluster_id,
-            node,
-            replicas_default,
-            feature_level,
-            is_closed: false,
-            requires_tls: false,
-        })
-        .expect("first command");
-    assert_eq!((state.map().feature_level(), state.map().version()), (Level::SECOND, 1));
+    let state = cluster_at(Level::from_number(2), 1);
+    assert_eq!((state.map().feature_level(), state.map().version()), (Level::from_number(2), 1));
 }
 
 /// What a test may do; ids are chosen among those that exist.
@@ -417,7 +410,7 @@ fn act() -> impl Strategy<Value = Act> {
         6 => (any::<usize>(), proptest::collection::vec(1u64..12, 1..5))
             .prop_map(|(partition, nodes)| Act::Retarget { partition, nodes }),
         1 => (any::<usize>(), 0usize..4).prop_map(|(partition, member)| Act::Initialize { partition, member }),
-        1 => (1u32..4).prop_map(|to| Act::RaiseFeatureLevel { to }),
+        1 => (1..=Level::LATEST.number()).prop_map(|to| Act::RaiseFeatureLevel { to }),
         1 => Just(Act::Restart),
     ]
 }
@@ -475,7 +468,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(128))]
     #[test]
     fn any_history_keeps_the_invariants(acts in proptest::collection::vec(act(), 1..60)) {
-        let (mut state, mut seen) = (cluster(1), Seen::default());
+        let (mut state, mut seen) = (cluster_at(Level::FIRST, 1), Seen::default());
         // A twin that never restarts, and followers that are brought up to date now and then.
         let mut twin = state.clone();
         let (mut eager, mut lazy) = (state.map().clone(), Map::default());
@@ -506,15 +499,25 @@ proptest! {
 }
 
 #[test]
-fn a_node_with_its_data_takes_the_address_of_another_from_level_5_on() {
+fn a_node_with_its_data_takes_the_address_of_another() {
     let mut state = cluster(3);
     let at = |id, host| Command::RegisterNode(RegisterNode { address: process(host, "a").address, ..process(id, "a") });
-    state.apply(Command::RaiseFeatureLevel(Level::FOURTH)).unwrap();
-    assert!(matches!(changes_nothing(&mut state, at(2, 3)), Err(Refusal::AddressTaken { .. })));
-    state.apply(Command::RaiseFeatureLevel(Level::FIFTH)).unwrap();
     state.apply(at(2, 3)).unwrap();
     assert!(matches!(changes_nothing(&mut state, at(9, 3)), Err(Refusal::AddressTaken { .. })), "an empty process");
     state.apply(at(3, 2)).unwrap();
     let nodes: Vec<_> = state.map().nodes().values().map(|node| (node.address.as_str(), node.standing)).collect();
     assert_eq!(nodes, ["h1:7700", "h3:7700", "h2:7700"].map(|address| (address, Standing::Active)));
+}
+
+#[test]
+fn the_survivor_of_an_old_cluster_continues_at_level_8() {
+    let old = cluster_at(Level::from_number(3), 2);
+    let keyspace = old.map().keyspace_by_name("default").unwrap().id;
+    let partitions = vec![KeptPartition { id: None, keyspace, span: Span::all(), bounds: 1, last: (0, 0) }];
+    let survival = Survival { node: NodeId(1), partitions, highest: (DRIVER, ReplicaId(1)), index: 9, wall_ms: 0 };
+
+    let state = State::of_survivor(old.map(), &survival).unwrap().with_losses(&[(keyspace, Span::all())], 50);
+    let map = State::decode(&state.encode()).unwrap().map;
+    assert_eq!((map.feature_level().number(), map.policies().last_recovery_version), (8, map.version()));
+    assert!(map.policies().unusable("default").is_some(), "its lost rows are marked");
 }

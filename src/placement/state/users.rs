@@ -1,24 +1,23 @@
 //! The commands that change users and roles.
 
-use super::{ChangedIds, State, check_room};
+use super::{ChangedIds, State, check_room, rules::Rules};
 use crate::{
     access::{ANONYMOUS, ROOT_ROLE, Role, SetRole, SetUser, User, Users, role_id, role_name},
     command::{Answer, Field, Refusal, Reply},
     limits,
     policies::{Owner, Quota},
 };
-use meridian_base::feature::Level;
 
 impl State {
     /// Replaces the record of a user, if it has the version that the command names. If it has the new content already,
     /// the command was sent twice, and nothing changes.
     pub(super) fn set_user(&mut self, asked: SetUser, change: &mut ChangedIds) -> Answer {
         let SetUser { name, was, user, granted_in } = asked;
-        let level = self.map.feature_level();
+        let rules = self.rules();
         let is_revoked = user.is_none();
         // Without a record, this user may do everything. So the record stays, without grants.
         let user = if name == ANONYMOUS { Some(user.unwrap_or_default()) } else { user };
-        limits::check_user(&name, &user.clone().unwrap_or_default(), level)?;
+        rules.check_user(&name, &user.clone().unwrap_or_default())?;
         let users = self.map.users();
         let now = users.account(&name).map(|account| &account.user);
         let user = user.map(|user| completed(user, now.filter(|_| !is_revoked)));
@@ -33,10 +32,10 @@ impl State {
         }
         if let Some(user) = &user {
             check_granted_in(users, user, now, &granted_in)?;
-            check_roles_exist(users, user, level)?;
+            check_roles_exist(users, user, &rules)?;
             check_names_are_free(users, &name, user)?;
         }
-        let most = limits::at_level(limits::USERS_MAX, level);
+        let most = rules.users_max;
         check_room("users", now.is_some() || users.accounts().count() < most, most)?;
         for (index, token) in user.iter().flat_map(|user| user.tokens.iter().enumerate()) {
             let is_repeated = user.iter().any(|user| user.tokens[..index].iter().any(|other| other.id == token.id));
@@ -48,7 +47,7 @@ impl State {
         let is_removed = user.is_none();
         let mut changed = users.with(name.clone(), user, self.map.version() + 1);
         // A certificate cannot be revoked, and an open cluster gives all rights to one that names no user.
-        if let Some(before) = users.account(&name).filter(|_| level >= Level::FIFTH && users.is_open()) {
+        if let Some(before) = users.account(&name).filter(|_| rules.remembers_revoked_names && users.is_open()) {
             changed.remember_revoked(before);
         }
         if is_removed {
@@ -64,11 +63,11 @@ impl State {
         let users = self.map.users();
         let now = users.roles().get(&name);
         // The id of a role of a store may be longer than a name. So a removal is checked by the record, also when it is repeated.
-        let level = self.map.feature_level();
+        let rules = self.rules();
         match role.as_ref().or(now) {
-            None if level >= Level::FIFTH => {}
-            None => limits::check_role(&name, &Role::default(), level)?,
-            Some(checked) => limits::check_role(&name, checked, level)?,
+            None if rules.may_remove_any_missing_role => {}
+            None => rules.check_role(&name, &Role::default())?,
+            Some(checked) => rules.check_role(&name, checked)?,
         }
         if now.map(Role::content) == role.as_ref().map(Role::content) {
             return Ok(Reply::Reported { changed: false });
@@ -80,7 +79,7 @@ impl State {
         if let Some(role) = &role {
             check_role_name_is_free(users, &name, &role.keyspace)?;
         }
-        let most = limits::at_level(limits::USERS_MAX, level);
+        let most = rules.roles_max;
         check_room("roles", now.is_some() || users.roles().len() < most, most)?;
         self.map.set_users(users.with_role(&name, role, self.map.version() + 1));
         change.users = true;
@@ -107,9 +106,9 @@ fn check_granted_in(users: &Users, user: &User, before: Option<&User>, store: &s
     }
 }
 
-fn check_roles_exist(users: &Users, user: &User, level: Level) -> Result<(), Refusal> {
+fn check_roles_exist(users: &Users, user: &User, rules: &Rules) -> Result<(), Refusal> {
     for id in user.roles().iter().filter(|id| *id != ROOT_ROLE && !users.roles().contains_key(*id)) {
-        match users.root_of(user, id).filter(|_| level >= Level::FIFTH) {
+        match users.root_of(user, id).filter(|_| rules.root_may_name_store) {
             Some(store) => limits::check_store(store)?,
             None => return Err(Refusal::FieldInvalid { field: Field::User, why: format!("there is no role {id:?}") }),
         }

@@ -3,12 +3,10 @@ use crate::access::{
     ALL, ANONYMOUS, CommonNames, EtcdUser, Grant, Keys, REVOKED_MAX, Right, Role, SetRole, SetUser, Token, User,
 };
 use crate::command::Field;
+use meridian_base::key::hex;
 
-/// A cluster of one node that can store users.
 fn cluster() -> State {
-    let mut state = tests::cluster(1);
-    state.apply(Command::RaiseFeatureLevel(Level::SECOND)).expect("a higher level");
-    state
+    tests::cluster(1)
 }
 
 fn set(name: &str, was: u64, user: Option<User>) -> Command {
@@ -79,7 +77,13 @@ fn wrong_records_are_refused() {
         let answer = changes_nothing(&mut state, set(name, 0, Some(user)));
         assert!(matches!(answer, Err(Refusal::FieldInvalid { .. } | Refusal::NameInvalid(_))), "{name}: {answer:?}");
     }
-    for index in 1..limits::at_level(limits::USERS_MAX, state.map().feature_level()) {
+}
+
+#[test]
+fn a_user_beyond_the_limit_is_refused() {
+    // This level has a quarter of today's limit, which is much quicker to reach.
+    let mut state = tests::cluster_at(Level::from_number(3), 1);
+    for index in 0..state.rules().users_max {
         assert_eq!(state.apply(set(&format!("u{index}"), 0, Some(User::default()))), CHANGED);
     }
     let full = changes_nothing(&mut state, set("one-more", 0, Some(User::default())));
@@ -107,7 +111,7 @@ fn users_travel_with_the_map_and_survive_snapshots() {
 #[test]
 fn a_cluster_can_be_closed_from_the_beginning() {
     for is_closed in [false, true] {
-        let (cluster_id, node, feature_level) = ("c".to_owned(), tests::process(1, "a"), Level::SECOND);
+        let (cluster_id, node, feature_level) = ("c".to_owned(), tests::process(1, "a"), Level::LATEST);
         let (replicas_default, requires_tls) = (0, false);
         let bootstrap =
             Command::Bootstrap { cluster_id, node, replicas_default, feature_level, is_closed, requires_tls };
@@ -122,10 +126,8 @@ fn a_cluster_can_be_closed_from_the_beginning() {
 }
 
 #[test]
-fn roles_and_stores_outlive_older_programs_and_snapshots() {
+fn roles_and_stores_outlive_new_tokens_and_snapshots() {
     let mut state = cluster();
-    assert!(state.apply(set("7up", 0, Some(User::default()))).is_err(), "older releases refuse this name");
-    state.apply(Command::RaiseFeatureLevel(Level::FOURTH)).unwrap();
     let grant = Grant { prefix: "b".into(), end: Some("d".into()), ..Grant::new(Right::Read, "_etcd.t") };
     let role = |was, role| Command::SetRole(SetRole { name: "r".into(), was, role });
     let etcd = Some(EtcdUser { keyspace: "_etcd.t".into(), roles: vec!["r".into()] });
@@ -139,10 +141,7 @@ fn roles_and_stores_outlive_older_programs_and_snapshots() {
         "0452150a033775701a0e220c0a075f657463642e74120172",
     ];
     for (command, bytes) in commands.into_iter().zip(bytes) {
-        assert_eq!(
-            (meridian_base::key::hex(&command.encode()).as_str(), command.feature_level()),
-            (bytes, Level::FOURTH)
-        );
+        assert_eq!(hex(&command.encode()), bytes);
         assert_eq!(
             [state.apply(Command::decode(&command.encode()).unwrap()), state.apply(command)],
             [CHANGED, UNCHANGED]
@@ -159,8 +158,9 @@ fn roles_and_stores_outlive_older_programs_and_snapshots() {
     assert_eq!((user(&state).roles().len(), reads(&state)), (0, [false; 4]));
 }
 
+/// A cluster that has begun at the first level.
 fn at_level(level: Level) -> State {
-    let mut state = tests::cluster(1);
+    let mut state = tests::cluster_at(Level::FIRST, 1);
     state.apply(Command::RaiseFeatureLevel(level)).expect("a higher level");
     state
 }
@@ -186,30 +186,27 @@ fn granted_in(store: &str, name: &str, user: User) -> Command {
 
 #[test]
 fn stores_of_roles_common_names_and_revoked_names_keep_their_bytes() {
-    let mut state = at_level(Level::FIFTH);
+    let mut state = at_level(Level::LATEST);
     for (command, bytes) in [
         (add_role("r", "_etcd", Vec::new()), "0492010c0a01721a071a055f65746364"),
         (granted_in("_etcd", "u", User::default()), "04520c0a01751a0022055f65746364"),
         (set("v", 0, Some(with_names(&["c:n"]))), "04520c0a01761a0732050a03633a6e"),
     ] {
-        assert_eq!(
-            (meridian_base::key::hex(&command.encode()).as_str(), command.feature_level()),
-            (bytes, Level::FIFTH)
-        );
+        assert_eq!(hex(&command.encode()), bytes);
         assert_eq!(state.apply(Command::decode(&command.encode()).unwrap()), CHANGED);
         assert_eq!(changes_nothing(&mut state, command), UNCHANGED);
     }
     assert_eq!(state.apply(set("u", state.map().version() - 1, None)), CHANGED);
     let users = state.map().users();
     let bytes = "040a0e0a01761209180532050a03633a6e10061a0e0a0172120910031a055f6574636422050a01751006";
-    assert_eq!(meridian_base::key::hex(&users.encode()), bytes);
+    assert_eq!(hex(&users.encode()), bytes);
     assert_eq!(State::decode(&state.encode()).unwrap().map().users(), users);
     assert!(users.is_revoked("u") && users.account_of_certificate("c:n").is_some_and(|found| found.name == "v"));
 }
 
 #[test]
 fn entries_of_the_fourth_release_keep_their_effect() {
-    let mut state = at_level(Level::FOURTH);
+    let mut state = at_level(Level::from_number(4));
     let many = vec![Grant::new(Right::Read, "_etcd"); limits::GRANTS_MAX + 1];
     let commands = [add_role("many", "", many), set("bound", 0, Some(of_store("_etcd.a", &["_etcd.b/root"])))];
     for command in commands.clone() {
@@ -220,7 +217,7 @@ fn entries_of_the_fourth_release_keep_their_effect() {
     assert_eq!(state.apply(set("gone", 0, Some(User::default()))), CHANGED);
     assert_eq!(state.apply(set("gone", state.map().version(), None)), CHANGED);
     assert!(!state.map().users().is_revoked("gone"));
-    state.apply(Command::RaiseFeatureLevel(Level::FIFTH)).unwrap();
+    state.apply(Command::RaiseFeatureLevel(Level::LATEST)).unwrap();
     assert_eq!(commands.map(|command| state.apply(command)), [CHANGED, CHANGED]);
     let grants = |name| state.map().users().account(name).unwrap().user.role_grants.clone();
     assert_eq!([grants("odd"), grants("bound")], [vec![], vec![Grant::new(Right::Admin, "_etcd.b")]]);
@@ -228,7 +225,7 @@ fn entries_of_the_fourth_release_keep_their_effect() {
 
 #[test]
 fn a_role_stays_within_its_store_and_a_name_has_one_owner() {
-    let mut state = at_level(Level::FIFTH);
+    let mut state = at_level(Level::LATEST);
     assert_eq!(state.apply(add_role("app", "_etcd.a", Vec::new())), CHANGED);
     assert_eq!(state.apply(set("kube", 0, Some(with_names(&["client"])))), CHANGED);
     for command in [
@@ -254,7 +251,7 @@ fn a_role_stays_within_its_store_and_a_name_has_one_owner() {
 
 #[test]
 fn the_oldest_revoked_names_make_room() {
-    let mut state = at_level(Level::FIFTH);
+    let mut state = at_level(Level::LATEST);
     for round in 0..=REVOKED_MAX / limits::COMMON_NAMES_MAX + 1 {
         let names = (0..limits::COMMON_NAMES_MAX).map(|index| format!("{round}:{index}")).collect();
         let user = User { common_names: Some(CommonNames { names }), ..User::default() };
@@ -268,7 +265,7 @@ fn the_oldest_revoked_names_make_room() {
 
 #[test]
 fn removing_a_role_takes_no_other_role_from_its_users() {
-    let mut state = at_level(Level::FIFTH);
+    let mut state = at_level(Level::LATEST);
     assert_eq!(state.apply(add_role("_etcd.a/reader", "_etcd.a", Vec::new())), CHANGED);
     let was = state.map().version();
     assert_eq!(state.apply(set("anna", 0, Some(of_store("_etcd.a", &["_etcd.a/reader", "root"])))), CHANGED);

@@ -109,24 +109,25 @@ fn command_bytes_are_golden_and_come_back() {
 }
 
 #[test]
-fn commands_that_the_first_release_cannot_read_have_another_format() {
+fn commands_that_do_not_fit_into_format_3_have_format_4() {
     let golden = [
-        (bootstrap(Level::SECOND), "040a170300026331026331017503683a31017adc0b01ac0201031002"),
-        (Command::RaiseFeatureLevel(Level::SECOND), "041a020802"),
+        (bootstrap(Level::from_number(2)), "040a170300026331026331017503683a31017adc0b01ac0201031002"),
+        (Command::RaiseFeatureLevel(Level::from_number(2)), "041a020802"),
         (set_user(), "04521e0a017510051a170a09080212026b731a0170120a0a02613112016818ac02"),
         (Command::RequireTls, "042200"),
     ];
     for (command, bytes) in golden {
         assert_eq!(hex(&command.encode()), bytes);
-        assert_eq!((Command::decode(&command.encode()), command.feature_level()), (Ok(command), Level::SECOND));
+        assert_eq!(Command::decode(&command.encode()), Ok(command));
     }
-    let Command::Bootstrap { cluster_id, node, replicas_default, feature_level, .. } = bootstrap(Level::SECOND) else {
+    let Command::Bootstrap { cluster_id, node, replicas_default, feature_level, .. } = bootstrap(Level::from_number(2))
+    else {
         unreachable!("it is one")
     };
     let (is_closed, requires_tls) = (false, true);
     let encrypted = Command::Bootstrap { cluster_id, node, replicas_default, feature_level, is_closed, requires_tls };
     assert_eq!(Command::decode(&encrypted.encode()), Ok(encrypted));
-    assert!(commands().iter().all(|command| command.feature_level() == Level::FIRST && command.encode()[0] == 3));
+    assert!(commands().iter().all(|command| command.encode()[0] == 3));
     let newer = Command::decode(&[4, 0xfa, 0x7f, 0]).unwrap_err();
     assert_eq!(newer.why, "only a newer release knows it");
 }

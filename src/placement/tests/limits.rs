@@ -3,10 +3,10 @@ use super::*;
 #[test]
 fn names_are_as_documented() {
     for good in ["a", "default", "a.b_c-9", &"x".repeat(NAME_BYTES_MAX)] {
-        assert_eq!(check_name(good, Level::THIRD), Ok(()), "{good}");
+        assert_eq!(check_name(good), Ok(()), "{good}");
     }
     for bad in ["", "_driver", "A", "9a", ".a", "a b", "a/b", "é", "aé", &"x".repeat(NAME_BYTES_MAX + 1)] {
-        assert!(matches!(check_name(bad, Level::THIRD), Err(Refusal::NameInvalid(_))), "{bad}");
+        assert!(matches!(check_name(bad), Err(Refusal::NameInvalid(_))), "{bad}");
     }
 }
 
@@ -120,7 +120,7 @@ fn impossible_cuts_name_the_field() {
 fn a_user_may_reach_its_limits_but_not_exceed_them() {
     let with_tokens = |count| {
         let token = |id| crate::access::Token { id: format!("t{id}"), sha256: vec![1; 32].into(), expires_ms: 0 };
-        check_user("anna", &User { tokens: (0..count).map(token).collect(), ..User::default() }, Level::FIFTH)
+        check_user("anna", &User { tokens: (0..count).map(token).collect(), ..User::default() })
     };
     assert_eq!(with_tokens(TOKENS_MAX), Ok(()));
     assert!(with_tokens(TOKENS_MAX + 1).is_err());

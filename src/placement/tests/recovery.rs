@@ -200,7 +200,6 @@ fn all_is_lost_only_if_each_replica_is_silent_or_unreadable() {
 #[test]
 fn a_partition_that_begins_empty_stays_closed_until_an_earlier_backup_has_filled_it() {
     let (mut state, before) = whole();
-    state.apply(Command::RaiseFeatureLevel(BeginEmpty::LEVEL)).unwrap();
     let node = before.members[0].node;
     let command = Command::BeginEmpty(BeginEmpty::new(state.map(), &before, node, 5_000));
     assert_eq!(Command::decode(&command.encode()).as_ref(), Ok(&command));
@@ -226,9 +225,7 @@ fn a_partition_that_continues_from_an_old_copy_is_incomplete_but_open() {
     let (mut state, before) = whole();
     let asked = BeginEmpty::new(state.map(), &before, before.members[0].node, 5_000);
     let command = Command::BeginEmpty(BeginEmpty { has_old_copy: true, ..asked });
-    assert_eq!(command.feature_level(), Level::OLD_COPIES, "an older driver would begin it empty");
 
-    state.apply(Command::RaiseFeatureLevel(Level::OLD_COPIES)).unwrap();
     assert_eq!(Command::decode(&command.encode()).as_ref(), Ok(&command));
     let answer = state.apply(command.clone());
     assert_eq!(changes_nothing(&mut state, command), answer, "an attempt without an answer is repeated");
@@ -244,7 +241,6 @@ fn a_partition_that_continues_from_an_old_copy_is_incomplete_but_open() {
 #[test]
 fn the_upper_half_of_a_lost_partition_continues_from_an_old_copy_by_itself() {
     let (mut state, before) = whole();
-    state.apply(Command::RaiseFeatureLevel(Level::OLD_COPIES)).unwrap();
     let at = Bytes::from_static(&[0, 0, 0, 0, 0, 0, 0, 9]);
     let asked = BeginEmpty::new(state.map(), &before, before.members[0].node, 5_000);
     let split_at = |at: &Bytes| {

@@ -99,7 +99,7 @@ fn create_of(request: v1::CreateKeyspaceRequest, node: &Node) -> Result<CreateKe
         SplitPoints::At(request.split_at)
     };
     // Internal keyspaces are not created by users.
-    placement::limits::check_name(&request.name, Level::LATEST)?;
+    placement::limits::check_name(&request.name)?;
     if placement::etcd_store_name(&request.name).is_some() {
         node.feature_level().require(Level::FOURTH, "a named store of etcd's API")?;
     }

@@ -122,7 +122,7 @@ impl<'a> ClusterLoad<'a> {
             let wanted = map.keyspaces()[&partition.keyspace].replicas;
             let has_its_number = ((wanted as usize).min(ring.len())..=wanted as usize).contains(&on.len());
             let sound = at_rest && has_its_number && on.iter().all(|slot| usable[*slot]);
-            let may_move = sound && !map.is_pinned_for_etcd(partition.keyspace) && needs.of(partition).is_none();
+            let may_move = sound && needs.of(partition).is_none();
             let waits = [balancer.due_for_split.contains(&partition.id), balancer.led_ms.contains_key(&partition.id)];
             let has_arrived = |slot: &usize| balancer.moved_ms.contains_key(&(partition.id, slots[*slot].node));
             on.iter().for_each(|slot| of_slot[*slot].push(items.len()));

@@ -15,10 +15,7 @@ use crate::{
     failure::Failure,
     text::visible,
 };
-use meridian_base::{
-    error::{Error, ErrorKind},
-    feature::Level,
-};
+use meridian_base::error::{Error, ErrorKind};
 use meridian_placement::{
     ETCD_KEYSPACE,
     access::{ROOT_ROLE, User, role_id},
@@ -50,7 +47,7 @@ pub(super) struct Plan {
 /// Reads the value of `--rename-user`.
 pub(super) fn renaming(text: &str) -> Result<(String, String), String> {
     let (old, new) = text.rsplit_once('=').ok_or("write the name in the etcd and the new one, such as root=t1-root")?;
-    limits::check_user(new, &User::default(), Level::LATEST).map_err(|refusal| Error::from(refusal).message)?;
+    limits::check_user(new, &User::default()).map_err(|refusal| Error::from(refusal).message)?;
     Ok((old.to_owned(), new.to_owned()))
 }
 
