@@ -85,7 +85,7 @@ type InitRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Number of replicas for the keyspace `default`, and for keyspaces that are created without a number. 0: 3.
 	Replicas uint32 `protobuf:"varint,1,opt,name=replicas,proto3" json:"replicas,omitempty"`
-	// Feature level of the new cluster, for tests of upgrades. 0: the newest one.
+	// Feature level of the new cluster, for tests of upgrades: 8 or more. 0: the newest one.
 	FeatureLevel  uint32 `protobuf:"varint,2,opt,name=feature_level,json=featureLevel,proto3" json:"feature_level,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -967,13 +967,13 @@ type NodeStatus struct {
 	Replicas uint64 `protobuf:"varint,2,opt,name=replicas,proto3" json:"replicas,omitempty"`
 	// Number of partitions that the node leads.
 	Leaders uint64 `protobuf:"varint,3,opt,name=leaders,proto3" json:"leaders,omitempty"`
-	// The release that the node runs, such as `0.3.0`. Empty: a release before that one, or the node has not been in contact
+	// The release that the node runs, such as `0.8.0`. Empty: the node has not been in contact
 	// since the answering node started.
 	Release string `protobuf:"bytes,10,opt,name=release,proto3" json:"release,omitempty"`
 	// Round trip from the answering node to this one, in microseconds. Left out for the answering node itself, and for nodes
 	// that it does not hear.
 	RoundTripUs *uint64 `protobuf:"varint,11,opt,name=round_trip_us,json=roundTripUs,proto3,oneof" json:"round_trip_us,omitempty"`
-	// Left out for nodes that the answering node does not hear, and for releases before 0.6.
+	// Left out for nodes that the answering node does not hear.
 	Memory        *NodeMemory `protobuf:"bytes,12,opt,name=memory,proto3" json:"memory,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1539,8 +1539,7 @@ type CreateKeyspaceRequest struct {
 	// For ordered keyspaces of byte strings, in place of `partitions`: the keys at which partitions begin, in ascending
 	// order. For example, "g" and "p" make three partitions.
 	SplitAt [][]byte `protobuf:"bytes,7,rep,name=split_at,json=splitAt,proto3" json:"split_at,omitempty"`
-	// The zones in which its partitions are led, as in SetLeaderZonesRequest. Needs feature level 5. Nodes before release
-	// 0.5 ignore this field, and answer with a keyspace without zones.
+	// The zones in which its partitions are led, as in SetLeaderZonesRequest.
 	LeadersIn     []string `protobuf:"bytes,8,rep,name=leaders_in,json=leadersIn,proto3" json:"leaders_in,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2560,7 +2559,7 @@ type PartitionLoad struct {
 	TrafficPerS uint32 `protobuf:"varint,5,opt,name=traffic_per_s,json=trafficPerS,proto3" json:"traffic_per_s,omitempty"`
 	// About how much memory its rows take on the node of each replica.
 	MemoryBytes uint64 `protobuf:"varint,6,opt,name=memory_bytes,json=memoryBytes,proto3" json:"memory_bytes,omitempty"`
-	// Bytes of the answers that each replica remembers, so that a repeated write is applied once. 0 below feature level 6.
+	// Bytes of the answers that each replica remembers, so that a repeated write is applied once.
 	AnswerBytes   uint64 `protobuf:"varint,7,opt,name=answer_bytes,json=answerBytes,proto3" json:"answer_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2936,7 +2935,7 @@ type DiagnoseReply struct {
 	DriverMembers uint32 `protobuf:"varint,10,opt,name=driver_members,json=driverMembers,proto3" json:"driver_members,omitempty"`
 	// What should be done although nothing is wrong now, for people: one line each.
 	Warnings []string `protobuf:"bytes,11,rep,name=warnings,proto3" json:"warnings,omitempty"`
-	// The problems, the warnings and what is changing, for programs, the worst first. Nodes before release 0.6 send none.
+	// The problems, the warnings and what is changing, for programs, the worst first.
 	Findings      []*Finding `protobuf:"bytes,12,rep,name=findings,proto3" json:"findings,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3446,7 +3445,7 @@ func (x *RestoreKeyspaceReply) GetKeyspace() *Keyspace {
 // A request without a token comes from the user `anonymous`. Until its grants are changed, it may do everything.
 type User struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Name: 1 to 64 characters of a-z, 0-9, ".", "_" and "-", beginning with a letter or, from feature level 4 on, a digit.
+	// Name: 1 to 64 characters of a-z, 0-9, ".", "_" and "-", beginning with a letter or a digit.
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	// What the user may do.
 	Grants []*Grant `protobuf:"bytes,2,rep,name=grants,proto3" json:"grants,omitempty"`
@@ -5409,7 +5408,7 @@ type GetEtcdAccessReply struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The ports at which nodes speak etcd's API, without those of stores on which the caller has no right.
 	Ports []*EtcdPort `protobuf:"bytes,1,rep,name=ports,proto3" json:"ports,omitempty"`
-	// Ids of the nodes that have not told their ports. They are out of contact, or run an older release.
+	// Ids of the nodes that have not told their ports. They are out of contact.
 	NodesUnknown []uint64 `protobuf:"varint,2,rep,packed,name=nodes_unknown,json=nodesUnknown,proto3" json:"nodes_unknown,omitempty"`
 	// The users who belong to the store or have a right on it, ordered by name. `anonymous` stands for calls without a login.
 	Users []*EtcdStoreUser `protobuf:"bytes,3,rep,name=users,proto3" json:"users,omitempty"`
@@ -5752,10 +5751,10 @@ type EtcdStore struct {
 	Nodes []uint64 `protobuf:"varint,2,rep,packed,name=nodes,proto3" json:"nodes,omitempty"`
 	// Its quota of bytes. 0: none.
 	QuotaBytes uint64 `protobuf:"varint,3,opt,name=quota_bytes,json=quotaBytes,proto3" json:"quota_bytes,omitempty"`
-	// Left out if no replica has answered. Below feature level 4, only the replica of the node that was called answers.
+	// Left out if no replica has answered.
 	Figures *EtcdFigures `protobuf:"bytes,4,opt,name=figures,proto3" json:"figures,omitempty"`
 	// A later store of this name begins above this revision, even if all replicas are lost. It is 0 unless the store was dropped before,
-	// or is ahead of the clock. Nodes before 0.7 leave it out.
+	// or is ahead of the clock.
 	NotedRevision *uint64 `protobuf:"varint,5,opt,name=noted_revision,json=notedRevision,proto3,oneof" json:"noted_revision,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -5959,10 +5958,10 @@ type EtcdUser struct {
 	// The store of its calls, unless their port or TLS name chooses another. Empty: `_etcd`.
 	Keyspace string `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
 	// Names of its roles, as in `ListUsersReply.etcd_roles`. The role `root` gives the right admin on its store, and
-	// `_etcd.a/root` on the store `_etcd.a`, from feature level 5 on. Neither needs a record. When a user with `root` gets
+	// `_etcd.a/root` on the store `_etcd.a`. Neither needs a record. When a user with `root` gets
 	// another store, the role stays with the old one.
 	Roles []string `protobuf:"bytes,2,rep,name=roles,proto3" json:"roles,omitempty"`
-	// Left out in a change: they stay as they are. Needs feature level 5.
+	// Left out in a change: they stay as they are.
 	CommonNames   *CommonNames `protobuf:"bytes,3,opt,name=common_names,json=commonNames,proto3" json:"common_names,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -6127,7 +6126,7 @@ type EtcdRole struct {
 	Permissions []*EtcdPermission `protobuf:"bytes,1,rep,name=permissions,proto3" json:"permissions,omitempty"`
 	// Version of this record. Every change gives it a higher one.
 	Version uint64 `protobuf:"varint,2,opt,name=version,proto3" json:"version,omitempty"`
-	// The store that has this role, and all its permissions. Needs feature level 5. Empty: the stores of its permissions.
+	// The store that has this role, and all its permissions. Empty: the stores of its permissions.
 	Keyspace      string `protobuf:"bytes,3,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -6967,7 +6966,7 @@ type VerifyClusterRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// A random number other than 0. Requests with the same number belong to one check.
 	Run uint64 `protobuf:"varint,1,opt,name=run,proto3" json:"run,omitempty"`
-	// Also repairs on nodes whose setting `verify.repair` is off, and replaces differing replicas of releases before 0.6.
+	// Also repairs on nodes whose setting `verify.repair` is off.
 	Repair        bool `protobuf:"varint,2,opt,name=repair,proto3" json:"repair,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

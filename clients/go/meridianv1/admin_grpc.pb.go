@@ -115,7 +115,7 @@ type AdminClient interface {
 	ListUsers(ctx context.Context, in *ListUsersRequest, opts ...grpc.CallOption) (*ListUsersReply, error)
 	// Adds, changes or removes a user. Can be repeated safely.
 	SetUser(ctx context.Context, in *SetUserRequest, opts ...grpc.CallOption) (*SetUserReply, error)
-	// Drops a keyspace with all its rows. From feature level 3 on, RestoreKeyspace can undo this for a day.
+	// Drops a keyspace with all its rows. RestoreKeyspace can undo this for a day.
 	DropKeyspace(ctx context.Context, in *DropKeyspaceRequest, opts ...grpc.CallOption) (*DropKeyspaceReply, error)
 	// Brings back the keyspace of this name that was dropped last.
 	RestoreKeyspace(ctx context.Context, in *RestoreKeyspaceRequest, opts ...grpc.CallOption) (*RestoreKeyspaceReply, error)
@@ -123,11 +123,11 @@ type AdminClient interface {
 	PurgeKeyspace(ctx context.Context, in *PurgeKeyspaceRequest, opts ...grpc.CallOption) (*PurgeKeyspaceReply, error)
 	// Changes the settings of a keyspace, except for its number of replicas and the zones of its leaders.
 	AlterKeyspace(ctx context.Context, in *AlterKeyspaceRequest, opts ...grpc.CallOption) (*AlterKeyspaceReply, error)
-	// Changes the number of replicas of a keyspace, from feature level 4 on. Answers at once; the cluster then adds or removes
+	// Changes the number of replicas of a keyspace. Answers at once; the cluster then adds or removes
 	// replicas while clients work. It is done when every partition in the answer of GetKeyspace has that many `replicas`. Can
 	// be repeated safely.
 	SetReplicas(ctx context.Context, in *SetReplicasRequest, opts ...grpc.CallOption) (*SetReplicasReply, error)
-	// Chooses the zones in which the partitions of a keyspace are led, from feature level 5 on. Answers at once; the cluster
+	// Chooses the zones in which the partitions of a keyspace are led. Answers at once; the cluster
 	// then moves replicas and leaders while clients work. GetKeyspace has the progress. Can be repeated safely.
 	SetLeaderZones(ctx context.Context, in *SetLeaderZonesRequest, opts ...grpc.CallOption) (*SetLeaderZonesReply, error)
 	// Changes the quota of a keyspace or of a user. Needs the right admin on everything. Can be repeated safely.
@@ -141,21 +141,21 @@ type AdminClient interface {
 	AdvanceEtcdStore(ctx context.Context, in *AdvanceEtcdStoreRequest, opts ...grpc.CallOption) (*AdvanceEtcdReply, error)
 	// Lists the stores of etcd's API on which the caller has a right, with their figures.
 	ListEtcdStores(ctx context.Context, in *ListEtcdStoresRequest, opts ...grpc.CallOption) (*ListEtcdStoresReply, error)
-	// As `SetUser`, and also sets the store and the roles of the user, which `SetUser` leaves as they are. Needs feature level 4.
+	// As `SetUser`, and also sets the store and the roles of the user, which `SetUser` leaves as they are.
 	SetEtcdUser(ctx context.Context, in *SetEtcdUserRequest, opts ...grpc.CallOption) (*SetUserReply, error)
-	// Adds, changes or removes a role of etcd's API. Needs the right admin on everything, and feature level 4.
+	// Adds, changes or removes a role of etcd's API. Needs the right admin on everything.
 	SetEtcdRole(ctx context.Context, in *SetEtcdRoleRequest, opts ...grpc.CallOption) (*SetUserReply, error)
 	// Lets the cluster continue from the node that gets the request, after all others are lost for good. Acknowledged
 	// writes that this node does not have are lost. Without `accept_data_loss` it changes nothing and describes what would
 	// be lost. The node does not answer while it recovers: repeat the request until `recovered` is true.
 	RecoverCluster(ctx context.Context, in *RecoverClusterRequest, opts ...grpc.CallOption) (*RecoverClusterReply, error)
-	// Tells the cluster of a backup or of its schedule. Needs the right read on every keyspace, and feature level 5. Can be
+	// Tells the cluster of a backup or of its schedule. Needs the right read on every keyspace. Can be
 	// repeated safely.
 	ReportBackup(ctx context.Context, in *ReportBackupRequest, opts ...grpc.CallOption) (*ReportBackupReply, error)
 	// Tells the cluster that the restore of a keyspace begins or has ended, or that its missing rows are given up. Needs the
-	// right admin on the keyspace, and feature level 5. Can be repeated safely.
+	// right admin on the keyspace. Can be repeated safely.
 	ReportRestore(ctx context.Context, in *ReportRestoreRequest, opts ...grpc.CallOption) (*ReportRestoreReply, error)
-	// One step of `meridian etcd import`. Needs the right admin on the keyspace of the store, and feature level 5.
+	// One step of `meridian etcd import`. Needs the right admin on the keyspace of the store.
 	ImportEtcd(ctx context.Context, in *ImportEtcdRequest, opts ...grpc.CallOption) (*ImportEtcdReply, error)
 	// Tells who reaches a store of etcd's API: at which ports, as which users, and with which rights. The store need not exist.
 	// Needs the right admin on its keyspace.
@@ -589,7 +589,7 @@ type AdminServer interface {
 	ListUsers(context.Context, *ListUsersRequest) (*ListUsersReply, error)
 	// Adds, changes or removes a user. Can be repeated safely.
 	SetUser(context.Context, *SetUserRequest) (*SetUserReply, error)
-	// Drops a keyspace with all its rows. From feature level 3 on, RestoreKeyspace can undo this for a day.
+	// Drops a keyspace with all its rows. RestoreKeyspace can undo this for a day.
 	DropKeyspace(context.Context, *DropKeyspaceRequest) (*DropKeyspaceReply, error)
 	// Brings back the keyspace of this name that was dropped last.
 	RestoreKeyspace(context.Context, *RestoreKeyspaceRequest) (*RestoreKeyspaceReply, error)
@@ -597,11 +597,11 @@ type AdminServer interface {
 	PurgeKeyspace(context.Context, *PurgeKeyspaceRequest) (*PurgeKeyspaceReply, error)
 	// Changes the settings of a keyspace, except for its number of replicas and the zones of its leaders.
 	AlterKeyspace(context.Context, *AlterKeyspaceRequest) (*AlterKeyspaceReply, error)
-	// Changes the number of replicas of a keyspace, from feature level 4 on. Answers at once; the cluster then adds or removes
+	// Changes the number of replicas of a keyspace. Answers at once; the cluster then adds or removes
 	// replicas while clients work. It is done when every partition in the answer of GetKeyspace has that many `replicas`. Can
 	// be repeated safely.
 	SetReplicas(context.Context, *SetReplicasRequest) (*SetReplicasReply, error)
-	// Chooses the zones in which the partitions of a keyspace are led, from feature level 5 on. Answers at once; the cluster
+	// Chooses the zones in which the partitions of a keyspace are led. Answers at once; the cluster
 	// then moves replicas and leaders while clients work. GetKeyspace has the progress. Can be repeated safely.
 	SetLeaderZones(context.Context, *SetLeaderZonesRequest) (*SetLeaderZonesReply, error)
 	// Changes the quota of a keyspace or of a user. Needs the right admin on everything. Can be repeated safely.
@@ -615,21 +615,21 @@ type AdminServer interface {
 	AdvanceEtcdStore(context.Context, *AdvanceEtcdStoreRequest) (*AdvanceEtcdReply, error)
 	// Lists the stores of etcd's API on which the caller has a right, with their figures.
 	ListEtcdStores(context.Context, *ListEtcdStoresRequest) (*ListEtcdStoresReply, error)
-	// As `SetUser`, and also sets the store and the roles of the user, which `SetUser` leaves as they are. Needs feature level 4.
+	// As `SetUser`, and also sets the store and the roles of the user, which `SetUser` leaves as they are.
 	SetEtcdUser(context.Context, *SetEtcdUserRequest) (*SetUserReply, error)
-	// Adds, changes or removes a role of etcd's API. Needs the right admin on everything, and feature level 4.
+	// Adds, changes or removes a role of etcd's API. Needs the right admin on everything.
 	SetEtcdRole(context.Context, *SetEtcdRoleRequest) (*SetUserReply, error)
 	// Lets the cluster continue from the node that gets the request, after all others are lost for good. Acknowledged
 	// writes that this node does not have are lost. Without `accept_data_loss` it changes nothing and describes what would
 	// be lost. The node does not answer while it recovers: repeat the request until `recovered` is true.
 	RecoverCluster(context.Context, *RecoverClusterRequest) (*RecoverClusterReply, error)
-	// Tells the cluster of a backup or of its schedule. Needs the right read on every keyspace, and feature level 5. Can be
+	// Tells the cluster of a backup or of its schedule. Needs the right read on every keyspace. Can be
 	// repeated safely.
 	ReportBackup(context.Context, *ReportBackupRequest) (*ReportBackupReply, error)
 	// Tells the cluster that the restore of a keyspace begins or has ended, or that its missing rows are given up. Needs the
-	// right admin on the keyspace, and feature level 5. Can be repeated safely.
+	// right admin on the keyspace. Can be repeated safely.
 	ReportRestore(context.Context, *ReportRestoreRequest) (*ReportRestoreReply, error)
-	// One step of `meridian etcd import`. Needs the right admin on the keyspace of the store, and feature level 5.
+	// One step of `meridian etcd import`. Needs the right admin on the keyspace of the store.
 	ImportEtcd(context.Context, *ImportEtcdRequest) (*ImportEtcdReply, error)
 	// Tells who reaches a store of etcd's API: at which ports, as which users, and with which rights. The store need not exist.
 	// Needs the right admin on its keyspace.

@@ -990,7 +990,7 @@ type IncrementRequest struct {
 	// Makes it safe to repeat the request.
 	Session *WriteSession `protobuf:"bytes,5,opt,name=session,proto3" json:"session,omitempty"`
 	// Gives the row this time to live in milliseconds, unless it expires already. So the first increment of a counter starts
-	// its time. Needs feature level 5. Nodes before release 0.5 ignore it: check `ListEndpointsReply.feature_level` first.
+	// its time.
 	TtlMs         uint64 `protobuf:"varint,6,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1400,12 +1400,10 @@ type BatchRequest struct {
 	Keyspace string `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
 	// The writes: by default 1 to 1,000, with up to 2 MiB of keys and values together. Each one must have another key.
 	Items []*BatchItem `protobuf:"bytes,2,rep,name=items,proto3" json:"items,omitempty"`
-	// True: either all writes are applied or none. If one condition does not hold, nothing is applied. Below feature
-	// level 3, all keys must lie in one partition; otherwise the request fails with CROSS_PARTITION. False: each write is
-	// applied or fails on its own.
+	// True: either all writes are applied or none. If one condition does not hold, nothing is applied.
+	// False: each write is applied or fails on its own.
 	Atomic bool `protobuf:"varint,3,opt,name=atomic,proto3" json:"atomic,omitempty"`
-	// Makes it safe to repeat the request: each write is applied once. A batch that is not atomic needs feature level 4 for
-	// that. Below it, such a batch is applied again when it is repeated.
+	// Makes it safe to repeat the request: each write is applied once.
 	Session *WriteSession `protobuf:"bytes,4,opt,name=session,proto3" json:"session,omitempty"`
 	// Largest size of the answer in bytes, up to 8 MiB. 0: 4 MiB. If the previous rows that `return_previous` asks for
 	// have more, the request fails with BATCH_TOO_LARGE before anything is written.
@@ -1413,7 +1411,7 @@ type BatchRequest struct {
 	// In a pipeline: as `Kv.Transact`. `items` is empty then, and the answer is `BatchReply.transaction`.
 	Transaction *TransactRequest `protobuf:"bytes,6,opt,name=transaction,proto3" json:"transaction,omitempty"`
 	// For nodes and the client library, with a `Route`: this is one write of a batch that is not atomic. The other writes have
-	// the same session and sequence. Needs feature level 4.
+	// the same session and sequence.
 	Part bool `protobuf:"varint,7,opt,name=part,proto3" json:"part,omitempty"`
 	// For `meridian backup restore`: the rows come from a backup. A partition that has lost all rows accepts only such batches.
 	Restores      bool `protobuf:"varint,8,opt,name=restores,proto3" json:"restores,omitempty"`
@@ -1671,8 +1669,7 @@ type TransactRequest struct {
 	// `ScanReply.checks`.
 	Ranges []*RangeCheck `protobuf:"bytes,2,rep,name=ranges,proto3" json:"ranges,omitempty"`
 	// The writes, up to 1,000, with up to 2 MiB of keys and values together. Each one must have another key. Rows and ranges
-	// can lie in any partitions and keyspaces. Below feature level 3, a transaction that writes must lie in one partition;
-	// otherwise the request fails with CROSS_PARTITION.
+	// can lie in any partitions and keyspaces.
 	Writes []*KeyedItem `protobuf:"bytes,3,rep,name=writes,proto3" json:"writes,omitempty"`
 	// Makes it safe to repeat the request.
 	Session       *WriteSession `protobuf:"bytes,4,opt,name=session,proto3" json:"session,omitempty"`
@@ -2060,8 +2057,7 @@ type DeleteRangeRequest struct {
 	Range *KeyRange `protobuf:"bytes,2,opt,name=range,proto3" json:"range,omitempty"`
 	// Makes it safe to repeat the request.
 	Session *WriteSession `protobuf:"bytes,3,opt,name=session,proto3" json:"session,omitempty"`
-	// Deletes only keys that begin with these bytes, as in `ScanRequest.prefix`. Nodes before release 0.4
-	// ignore this field and delete all rows, so finish the upgrade before you use it.
+	// Deletes only keys that begin with these bytes, as in `ScanRequest.prefix`.
 	Prefix        []byte `protobuf:"bytes,4,opt,name=prefix,proto3" json:"prefix,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2201,7 +2197,7 @@ type ScanRequest struct {
 	// same key, the range is empty unless both are inclusive.
 	Range *KeyRange `protobuf:"bytes,2,opt,name=range,proto3" json:"range,omitempty"`
 	// Reads only keys that begin with these bytes. Empty: no prefix. With `range`, a key must satisfy both, and there may be
-	// no such key. Nodes before release 0.6 refuse a prefix with bounds.
+	// no such key.
 	Prefix []byte `protobuf:"bytes,3,opt,name=prefix,proto3" json:"prefix,omitempty"`
 	// Order of the rows.
 	Order Order `protobuf:"varint,4,opt,name=order,proto3,enum=meridian.v1.Order" json:"order,omitempty"`
@@ -2236,19 +2232,17 @@ type ScanRequest struct {
 	// finds the position without reading the rows before it. A hashed keyspace reads their keys, and refuses more than 10,000.
 	// It is ignored with a `page_token`, so later pages may leave it out.
 	//
-	// It excludes `delimiter`, `with_checks`, `since` and SKIP. Needs feature level 6. Nodes before release 0.6 ignore it: check
-	// `ListEndpointsReply.feature_level` first.
+	// It excludes `delimiter`, `with_checks`, `since` and SKIP.
 	Offset uint64 `protobuf:"varint,16,opt,name=offset,proto3" json:"offset,omitempty"`
 	// Returns only the first row of each group, in the order of the scan. Keys are a group if they agree up to and with the
 	// first delimiter after `prefix`. A key without one is a group by itself. With `keys_only`, each key ends after that
 	// delimiter, except in the answer to a request with a `Route`. `range` selects the rows before they are grouped, and `limit`
 	// counts groups. Empty: no groups.
 	//
-	// It excludes `offset`, `with_checks`, `since` and integer keys. Needs feature level 6, as `offset` does.
+	// It excludes `offset`, `with_checks`, `since` and integer keys.
 	Delimiter []byte `protobuf:"bytes,17,opt,name=delimiter,proto3" json:"delimiter,omitempty"`
 	// For `ScanStream` in an ordered keyspace: end the stream after a page that a partition without a replica on this node has
-	// filled. That page has a `next_page_token`, with which the client continues at a node that has the rows. Nodes before
-	// release 0.7 ignore it.
+	// filled. That page has a `next_page_token`, with which the client continues at a node that has the rows.
 	HandsOver     bool `protobuf:"varint,18,opt,name=hands_over,json=handsOver,proto3" json:"hands_over,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2723,10 +2717,10 @@ type WatchRowsRequest struct {
 	// Return keys and versions without values.
 	KeysOnly bool `protobuf:"varint,6,opt,name=keys_only,json=keysOnly,proto3" json:"keys_only,omitempty"`
 	// Return the changes of all partitions in the order of their versions, and all changes with the same version in one
-	// reply. No change comes while one of the partitions has no quorum. Needs feature level 3.
+	// reply. No change comes while one of the partitions has no quorum.
 	Ordered bool `protobuf:"varint,7,opt,name=ordered,proto3" json:"ordered,omitempty"`
 	// True: many changes are sent in several replies (see `WatchRowsReply.more`). False: all changes with the same version
-	// are one message, whatever its size. Nodes before release 0.5 ignore it.
+	// are one message, whatever its size.
 	Parts         bool `protobuf:"varint,8,opt,name=parts,proto3" json:"parts,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2827,10 +2821,10 @@ type WatchRowsReply struct {
 	// Set this as `WatchRowsRequest.token` to continue after these changes. Store it together with their effect, and each
 	// change takes effect once.
 	Token []byte `protobuf:"bytes,2,opt,name=token,proto3" json:"token,omitempty"`
-	// Confirms `WatchRowsRequest.ordered`, which a node of release 0.2 ignores.
+	// Repeats `WatchRowsRequest.ordered`.
 	Ordered bool `protobuf:"varint,3,opt,name=ordered,proto3" json:"ordered,omitempty"`
 	// With `ordered`: all changes up to this version have been sent, and no later one. A scan with the `resolved` of the first
-	// reply as `ReadOptions.at` returns the rows to which the changes apply. Nodes before release 0.4 leave it out.
+	// reply as `ReadOptions.at` returns the rows to which the changes apply.
 	Resolved uint64 `protobuf:"fixed64,4,opt,name=resolved,proto3" json:"resolved,omitempty"`
 	// With `WatchRowsRequest.parts`: the next reply continues this one, which has no token. Append its changes to these. If the
 	// stream ends before the last part, discard them.
@@ -3151,7 +3145,7 @@ type Changes struct {
 	Position *ChangesPosition `protobuf:"bytes,2,opt,name=position,proto3" json:"position,omitempty"`
 	// Changes up to this version are final: later ones have a higher version.
 	Resolved uint64 `protobuf:"fixed64,3,opt,name=resolved,proto3" json:"resolved,omitempty"`
-	// Repeats `ChangesQuery.until`, which a node of release 0.2 ignores.
+	// Repeats `ChangesQuery.until`.
 	Until         uint64 `protobuf:"fixed64,4,opt,name=until,proto3" json:"until,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3673,7 +3667,7 @@ type PipelineRequest struct {
 	// The highest version that the client has seen in an answer. Its writes get higher ones, so that a snapshot with one of
 	// them has what the client did before. 0: the client does not say.
 	Seen uint64 `protobuf:"fixed64,2,opt,name=seen,proto3" json:"seen,omitempty"`
-	// The traces to which some of these requests belong. Nodes before release 0.5 ignore them.
+	// The traces to which some of these requests belong.
 	Traces        []*RequestTrace `protobuf:"bytes,3,rep,name=traces,proto3" json:"traces,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -92,8 +92,7 @@ type KvClient interface {
 	// can differ from that of the requests. `Reply.id` tells which request an answer belongs to.
 	//
 	// With the metadata `meridian-heartbeats: 1`, the node sends a message without answers about every 250 ms while it receives
-	// or executes requests and has no answer to send. So a client can tell a slow node or link from a frozen one. Nodes before
-	// release 0.5 send none.
+	// or executes requests and has no answer to send. So a client can tell a slow node or link from a frozen one.
 	Pipeline(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[PipelineRequest, PipelineReply], error)
 }
 
@@ -348,8 +347,7 @@ type KvServer interface {
 	// can differ from that of the requests. `Reply.id` tells which request an answer belongs to.
 	//
 	// With the metadata `meridian-heartbeats: 1`, the node sends a message without answers about every 250 ms while it receives
-	// or executes requests and has no answer to send. So a client can tell a slow node or link from a frozen one. Nodes before
-	// release 0.5 send none.
+	// or executes requests and has no answer to send. So a client can tell a slow node or link from a frozen one.
 	Pipeline(grpc.BidiStreamingServer[PipelineRequest, PipelineReply]) error
 	mustEmbedUnimplementedKvServer()
 }

@@ -989,10 +989,10 @@ type ListEndpointsReply struct {
 	Trouble string `protobuf:"bytes,2,opt,name=trouble,proto3" json:"trouble,omitempty"`
 	// The largest message that this node accepts. A larger one ends the pipeline, with all its requests.
 	MessageBytesMax uint64 `protobuf:"varint,3,opt,name=message_bytes_max,json=messageBytesMax,proto3" json:"message_bytes_max,omitempty"`
-	// Id of the cluster; empty up to release 0.4. Send it with each call as the metadata `meridian-cluster`: a node of
+	// Id of the cluster. Send it with each call as the metadata `meridian-cluster`: a node of
 	// another cluster then refuses the call with CLUSTER_MISMATCH.
 	ClusterId string `protobuf:"bytes,4,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
-	// The feature level of the cluster; 0 up to release 0.4.
+	// The feature level of the cluster. A client must not read or write below level 8: nodes could ignore fields of this API.
 	FeatureLevel  uint32 `protobuf:"varint,5,opt,name=feature_level,json=featureLevel,proto3" json:"feature_level,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1116,8 +1116,7 @@ type ListLeadersReply struct {
 	Hashed bool `protobuf:"varint,1,opt,name=hashed,proto3" json:"hashed,omitempty"`
 	// The ranges, in ascending order. The first one has an empty `start`, and each ends where the next one begins.
 	Ranges []*LeaderRange `protobuf:"bytes,2,rep,name=ranges,proto3" json:"ranges,omitempty"`
-	// The address of each node with a replica of the keyspace, as host:port. Nodes before release 0.6 list only those that
-	// `ranges` names.
+	// The address of each node with a replica of the keyspace, as host:port.
 	Addresses     map[uint64]string `protobuf:"bytes,3,rep,name=addresses,proto3" json:"addresses,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1299,9 +1298,9 @@ type TopologyUpdate struct {
 	Leaders []*RouteHint `protobuf:"bytes,9,rep,name=leaders,proto3" json:"leaders,omitempty"`
 	// With `WatchRequest.parts`: the next message continues this update. Append its lists to those of this message.
 	More bool `protobuf:"varint,10,opt,name=more,proto3" json:"more,omitempty"`
-	// The feature level of the cluster, in every update that changes the map. 0: the node is of a release before 0.3.
+	// The feature level of the cluster, in every update that changes the map.
 	FeatureLevel uint32 `protobuf:"varint,11,opt,name=feature_level,json=featureLevel,proto3" json:"feature_level,omitempty"`
-	// From feature level 5 on, in every update that changes the map: no partition was recovered after this version of the map.
+	// In every update that changes the map: no partition was recovered after this version of the map.
 	LastRecoveryVersion uint64 `protobuf:"varint,40,opt,name=last_recovery_version,json=lastRecoveryVersion,proto3" json:"last_recovery_version,omitempty"`
 	unknownFields       protoimpl.UnknownFields
 	sizeCache           protoimpl.SizeCache

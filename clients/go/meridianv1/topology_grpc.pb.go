@@ -45,10 +45,9 @@ type TopologyClient interface {
 	// send each request to the leader of its partition.
 	Watch(ctx context.Context, in *WatchRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[TopologyUpdate], error)
 	// Names a few nodes that a client can use, and says whether this one serves. For clients that do not follow the map.
-	// Nodes before release 0.4 answer UNIMPLEMENTED.
 	ListEndpoints(ctx context.Context, in *ListEndpointsRequest, opts ...grpc.CallOption) (*ListEndpointsReply, error)
 	// Says which node leads which keys of a keyspace. A request that goes to that node needs no forwarding. The answer is
-	// only a hint: every node still answers every request. Nodes before release 0.5 answer UNIMPLEMENTED.
+	// only a hint: every node still answers every request.
 	ListLeaders(ctx context.Context, in *ListLeadersRequest, opts ...grpc.CallOption) (*ListLeadersReply, error)
 }
 
@@ -133,10 +132,9 @@ type TopologyServer interface {
 	// send each request to the leader of its partition.
 	Watch(*WatchRequest, grpc.ServerStreamingServer[TopologyUpdate]) error
 	// Names a few nodes that a client can use, and says whether this one serves. For clients that do not follow the map.
-	// Nodes before release 0.4 answer UNIMPLEMENTED.
 	ListEndpoints(context.Context, *ListEndpointsRequest) (*ListEndpointsReply, error)
 	// Says which node leads which keys of a keyspace. A request that goes to that node needs no forwarding. The answer is
-	// only a hint: every node still answers every request. Nodes before release 0.5 answer UNIMPLEMENTED.
+	// only a hint: every node still answers every request.
 	ListLeaders(context.Context, *ListLeadersRequest) (*ListLeadersReply, error)
 	mustEmbedUnimplementedTopologyServer()
 }

@@ -345,7 +345,7 @@ type ReadOptions struct {
 	// For `Get` in a transaction that has lost a race: reserve the row for this owner, a random number of the caller. The
 	// answer comes when the earlier owners have had their turns. The turn ends when the row is written, or after 50 ms;
 	// an owner that comes back gets up to a second. It is only advice: it keeps nobody from writing. Needs the right to write
-	// the row. Releases before 0.4 ignore it.
+	// the row.
 	ReserveFor uint64 `protobuf:"fixed64,7,opt,name=reserve_for,json=reserveFor,proto3" json:"reserve_for,omitempty"`
 	// Ends the turn of `reserve_for` instead, for a transaction that does not write the row after all. With `lock_waiter`:
 	// leaves the queue.
@@ -358,8 +358,7 @@ type ReadOptions struct {
 	// With `lock_waiter`: the last `ReadInfo.waits_since` other than 0. It keeps the waiter's place, also at a new leader.
 	WaitsSince uint64 `protobuf:"fixed64,10,opt,name=waits_since,json=waitsSince,proto3" json:"waits_since,omitempty"`
 	// For scans, counts and `BatchGet`: the whole read shows one moment, or it fails. That includes all pages of a scan, which
-	// must end within five minutes. It has every write that was acknowledged before, at any `consistency`. Nodes before release
-	// 0.8 ignore it: check `ReadInfo.one_moment`.
+	// must end within five minutes. It has every write that was acknowledged before, at any `consistency`.
 	Snapshot bool `protobuf:"varint,11,opt,name=snapshot,proto3" json:"snapshot,omitempty"`
 	// For LINEARIZABLE and LEASE: read each partition at a moment of its own. That saves a round trip, but an answer can miss a
 	// row that moves, or have it twice.
@@ -517,7 +516,7 @@ type ReadInfo struct {
 	Degraded bool `protobuf:"varint,10,opt,name=degraded,proto3" json:"degraded,omitempty"`
 	// For scans: what reading this partition cost.
 	Scan *ScanCost `protobuf:"bytes,11,opt,name=scan,proto3,oneof" json:"scan,omitempty"`
-	// For a read with `ReadOptions.at`: the time of the rows. If it is 0, the node runs a release that ignores the option.
+	// For a read with `ReadOptions.at`: the time of the rows.
 	At uint64 `protobuf:"fixed64,12,opt,name=at,proto3" json:"at,omitempty"`
 	// Whether transactions over several partitions had locked rows of this partition. They can still change other rows, with
 	// versions below the time in `session_token`.
@@ -527,10 +526,10 @@ type ReadInfo struct {
 	// After `lock_waiter`, it means that it is not the caller's turn.
 	IsReserved bool `protobuf:"varint,14,opt,name=is_reserved,json=isReserved,proto3" json:"is_reserved,omitempty"`
 	// For `Get` with `lock_waiter`: the place in the queue. 0: the caller is in no queue, so it should pause before it asks
-	// again. That happens if the queue is full, and with nodes before release 0.5.
+	// again. That happens if the queue is full.
 	WaitsSince uint64 `protobuf:"fixed64,15,opt,name=waits_since,json=waitsSince,proto3" json:"waits_since,omitempty"`
 	// For scans, counts and `BatchGet`: the whole answer shows a state that the keyspace had at one moment. False at weak
-	// levels, with `separate_moments`, and if one moment was impossible. Nodes before release 0.8 never set it.
+	// levels, with `separate_moments`, and if one moment was impossible.
 	OneMoment bool `protobuf:"varint,16,opt,name=one_moment,json=oneMoment,proto3" json:"one_moment,omitempty"`
 	// With `one_moment`: the time at which the rows were read, if they were too busy to be read in the present, or for
 	// `ReadOptions.snapshot`. Otherwise 0.
@@ -1077,13 +1076,13 @@ type Error struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The gRPC status code.
 	Code int32 `protobuf:"varint,1,opt,name=code,proto3" json:"code,omitempty"`
-	// The nearest cause that release 0.1 knows, such as SESSION_EXPIRED for HISTORY_COMPACTED. Programs should match
+	// The nearest of a fixed set of causes, such as SESSION_EXPIRED for HISTORY_COMPACTED. Programs should match
 	// `metadata["kind"]` instead. In a status: `ErrorInfo.reason`, with the domain "meridian".
 	Reason string `protobuf:"bytes,2,opt,name=reason,proto3" json:"reason,omitempty"`
 	// An explanation for people: what was wrong, with the value and the limit, and what to do. Its text can change.
 	Message string `protobuf:"bytes,3,opt,name=message,proto3" json:"message,omitempty"`
-	// The facts of the message, for programs. `kind` is the exact cause, as docs/use/errors.md names it. Nodes before release 0.4
-	// leave it out if it equals `reason`. In a status: `ErrorInfo.metadata`.
+	// The facts of the message, for programs. `kind` is the exact cause, as docs/use/errors.md names it.
+	// In a status: `ErrorInfo.metadata`.
 	Metadata map[string]string `protobuf:"bytes,4,rep,name=metadata,proto3" json:"metadata,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	// For writes: whether the write was applied.
 	Outcome Outcome `protobuf:"varint,5,opt,name=outcome,proto3,enum=meridian.v1.Outcome" json:"outcome,omitempty"`
