@@ -9,7 +9,8 @@
     <maven.compiler.release>25</maven.compiler.release>
   </properties>
   <dependencies>
-    <dependency><groupId>io.etcd</groupId><artifactId>jetcd-core</artifactId><version>0.8.8</version></dependency>
+    <!-- 0.8.8 depends on vertx-grpc 4.5.32, which Maven Central lacks. -->
+    <dependency><groupId>io.etcd</groupId><artifactId>jetcd-core</artifactId><version>0.8.7</version></dependency>
     <dependency><groupId>org.slf4j</groupId><artifactId>slf4j-nop</artifactId><version>2.0.20</version></dependency>
   </dependencies>
   <build>
