@@ -155,8 +155,8 @@ async fn the_last_node_of_an_old_cluster_recovers_it_at_level_8() {
 
     let planned = recover("--dry-run").await;
     let kept = planned["keyspaces"].as_array().unwrap();
-    let default = kept.iter().find(|kept| kept["keyspace"] == "default").unwrap();
-    assert!(default["whole"] == true && default["rows"].as_u64() > Some(0), "{planned}");
+    let names = kept.iter().find(|kept| kept["keyspace"] == "names").unwrap();
+    assert!(names["whole"] == true && names["rows"].as_u64() > Some(0), "{planned}");
 
     let done = recover("--accept-data-loss").await;
     assert_eq!((&done["recovered"], &done["keyspaces"]), (&Value::Bool(true), &planned["keyspaces"]));
