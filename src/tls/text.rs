@@ -1,70 +1,79 @@
-//! Files with certificates, keys and tokens, as people save them.
+//! Turns the bytes of a text file into UTF-8. Every file that people write passes through here: keys, tokens, settings,
+//! scripts and tables.
 //!
-//! All these files are ASCII text. PowerShell writes such text in UTF-16 with `>`, and Notepad puts a byte-order mark before
-//! it. Both are read as if the file was plain.
+//! PowerShell writes text in UTF-16 with `>`, and Notepad may put a byte-order mark before UTF-8.
 
+use encoding_rs::Encoding;
+use encoding_rs_io::DecodeReaderBytesBuilder;
 use std::{
     fs::File,
-    io::{self, Read as _},
+    io::{self, Read},
     path::Path,
 };
 
-/// Largest file. All public CAs together take about 250 KiB.
+/// Largest file with settings or secrets. All public CAs together take about 250 KiB.
 const BYTES_MAX: u64 = 16 << 20;
 
-/// Reads a file.
+/// The text in UTF-8, without its byte-order mark. The mark names the encoding; if there is none, `encoding` does.
 ///
-/// # Errors
-/// When the file cannot be read, is too large, or is damaged UTF-16.
-pub fn read(path: &Path) -> io::Result<Vec<u8>> {
-    let mut bytes = Vec::new();
-    File::open(path)?.take(BYTES_MAX + 1).read_to_end(&mut bytes)?;
-    if bytes.len() as u64 > BYTES_MAX {
-        let message = format!("the file has more than {} MiB, so it is no certificate, key or token", BYTES_MAX >> 20);
-        return Err(io::Error::new(io::ErrorKind::FileTooLarge, message));
-    }
-    plain(bytes)
+/// Without `encoding`, all but UTF-16 passes unchanged, so the caller can find bytes that are not UTF-8. A conversion
+/// replaces each damaged character with U+FFFD.
+pub fn decoded(bytes: impl Read, encoding: Option<&'static Encoding>) -> impl Read {
+    DecodeReaderBytesBuilder::new()
+        .encoding(encoding)
+        .bom_override(true)
+        .utf8_passthru(encoding.is_none())
+        .strip_bom(true)
+        .build(bytes)
 }
 
-/// The text of a file in UTF-8, without a byte-order mark. A file that is not text stays as it is.
-fn plain(mut bytes: Vec<u8>) -> io::Result<Vec<u8>> {
-    let (text, to_unit): (_, fn([u8; 2]) -> u16) = match bytes.as_slice() {
-        [0xEF, 0xBB, 0xBF, ..] => return Ok(bytes.split_off(3)),
-        [0xFF, 0xFE, text @ ..] => (text, u16::from_le_bytes),
-        [0xFE, 0xFF, text @ ..] => (text, u16::from_be_bytes),
-        // An ASCII character without a byte-order mark before it.
-        text @ [1..=127, 0, ..] => (text, u16::from_le_bytes),
-        text @ [0, 1..=127, ..] => (text, u16::from_be_bytes),
-        _ => return Ok(bytes),
-    };
-    let units = text.chunks(2).map(|unit| unit.try_into().map(to_unit)).collect::<Result<Vec<u16>, _>>();
-    let text = units.ok().and_then(|units| String::from_utf16(&units).ok());
-    let damaged = || io::Error::new(io::ErrorKind::InvalidData, "the file is damaged UTF-16: save it as UTF-8");
-    text.map(String::into_bytes).ok_or_else(damaged)
+/// Reads a file with settings or secrets, as [`decoded`] does.
+///
+/// # Errors
+/// When the file cannot be read, or is too large.
+pub fn read(path: &Path) -> io::Result<Vec<u8>> {
+    let mut text = Vec::new();
+    decoded(File::open(path)?, None).take(BYTES_MAX + 1).read_to_end(&mut text)?;
+
+    // A wrong path must not fill the memory.
+    if text.len() as u64 > BYTES_MAX {
+        let message = format!(
+            "the file has more than {} MiB, too much for settings, a certificate, key or token",
+            BYTES_MAX >> 20
+        );
+        return Err(io::Error::new(io::ErrorKind::FileTooLarge, message));
+    }
+    Ok(text)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    fn text_of(file: &[u8], encoding: Option<&'static Encoding>) -> Vec<u8> {
+        let mut text = Vec::new();
+        decoded(file, encoding).read_to_end(&mut text).unwrap();
+        text
+    }
+
     #[test]
-    fn files_of_windows_are_read_as_plain_ones() {
-        let text = "mrd1.5f3a.8b1e\r\n";
-        let utf16 = |to_bytes: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(to_bytes).collect::<Vec<u8>>();
-        let (little, big) = (utf16(u16::to_le_bytes), utf16(u16::to_be_bytes));
-        for file in [
-            text.as_bytes().to_vec(),
-            [b"\xEF\xBB\xBF", text.as_bytes()].concat(),
-            [b"\xFF\xFE", little.as_slice()].concat(),
-            [b"\xFE\xFF", big.as_slice()].concat(),
-            little.clone(),
-            big,
-        ] {
-            assert_eq!(plain(file).unwrap(), text.as_bytes());
+    fn a_mark_names_the_encoding_and_is_no_text() {
+        for text in ["grüße 🔧\r\n", ""] {
+            let marked = format!("\u{feff}{text}");
+            let utf16 = |to_bytes: fn(u16) -> [u8; 2]| marked.encode_utf16().flat_map(to_bytes).collect::<Vec<u8>>();
+            assert_eq!(text_of(text.as_bytes(), None), text.as_bytes());
+            for file in [marked.clone().into_bytes(), utf16(u16::to_le_bytes), utf16(u16::to_be_bytes)] {
+                assert_eq!(text_of(&file, None), text.as_bytes());
+                assert_eq!(text_of(&file, Some(encoding_rs::WINDOWS_1252)), text.as_bytes());
+            }
         }
-        assert!(plain(little[..5].to_vec()).unwrap_err().to_string().contains("UTF-16"));
-        for other in [b"".as_slice(), b"\x30\x82\x01", b"\xFF", b"a"] {
-            assert_eq!(plain(other.to_vec()).unwrap(), other, "it is no text, and its reader says so");
+    }
+
+    #[test]
+    fn bytes_without_a_mark_change_only_on_request() {
+        for other in [b"\x30\x82\x01".as_slice(), b"\xFF", b"a", b"a\0b\0"] {
+            assert_eq!(text_of(other, None), other, "its reader says that it is no text");
         }
+        assert_eq!(text_of(b"gr\xFCn \x80", Some(encoding_rs::WINDOWS_1252)), "grün €".as_bytes());
     }
 }

@@ -43,6 +43,24 @@ fn files_in_common_encodings_load_and_wrong_rows_are_reported() {
 }
 
 #[test]
+fn a_table_that_is_not_utf8_writes_nothing_until_its_encoding_is_named() {
+    let cluster = Cluster::start();
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("western.csv");
+    // The first letter outside ASCII stands far behind the first batch.
+    let rows: String = (0..3_000).map(|number| format!("k{number},{}\n", "v".repeat(100))).collect();
+    fs::write(&file, [b"key,value\n", rows.as_bytes(), b"k\xF6hler,gr\xFCn\n"].concat()).unwrap();
+
+    let (code, stderr) = load(&cluster, &file, "");
+    assert!(code == 1 && stderr.contains("line 3002") && stderr.contains("--encoding"), "{stderr}");
+    assert_eq!(cluster.ok("kv count"), "0\n");
+
+    assert_eq!(load(&cluster, &file, "--encoding klingon").0, 2);
+    assert_eq!(load(&cluster, &file, "--encoding windows-1252"), (0, String::new()));
+    assert_eq!(cluster.ok("kv get köhler -o plain").trim_end(), "grün");
+}
+
+#[test]
 #[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 fn a_table_loads_without_options_and_comes_back_in_every_form() {
     let cluster = Cluster::start();

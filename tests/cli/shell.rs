@@ -15,7 +15,7 @@ use std::{
 const OUTPUT_MAX: Duration = Duration::from_secs(120);
 
 /// Runs a script. Returns its exit code, standard output and standard error.
-fn script(cluster: &Cluster, options: &[&str], lines: &str) -> (i32, String, String) {
+fn script(cluster: &Cluster, options: &[&str], lines: impl AsRef<[u8]>) -> (i32, String, String) {
     let mut child = Command::new(env!("CARGO_BIN_EXE_meridian"))
         .arg("shell")
         .args(options)
@@ -26,7 +26,7 @@ fn script(cluster: &Cluster, options: &[&str], lines: &str) -> (i32, String, Str
         .spawn()
         .unwrap();
     // A shell that has ended reads no more.
-    let _rest_is_not_read = child.stdin.take().unwrap().write_all(lines.as_bytes());
+    let _rest_is_not_read = child.stdin.take().unwrap().write_all(lines.as_ref());
     let output = child.wait_with_output().unwrap();
     let [stdout, stderr] = [output.stdout, output.stderr].map(|text| String::from_utf8(text).unwrap());
     (output.status.code().unwrap(), stdout, stderr)
@@ -42,6 +42,14 @@ fn a_script_prints_what_the_commands_print_and_no_prompt() {
     assert_eq!((code, stderr.as_str()), (0, ""));
     let list = cluster.ok("keyspace list");
     assert_eq!(stdout, format!("Anna B\nuser/2\tBo\na\\tb\\xff\nuser/2\n{list}"));
+
+    // As Notepad and PowerShell save it.
+    let marked = "\u{feff}get user/1\r\n";
+    for file in [marked.as_bytes().to_vec(), marked.encode_utf16().flat_map(u16::to_le_bytes).collect()] {
+        assert_eq!(script(&cluster, &["-o", "plain"], file), (0, "Anna B\n".to_owned(), String::new()));
+    }
+    assert_eq!(script(&cluster, &[], "kv load -\nk\tv\n").0, 0, "a command can read the lines behind its own");
+    assert_eq!(cluster.ok("kv get k -o plain"), "v\n");
 }
 
 #[test]

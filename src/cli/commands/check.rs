@@ -7,7 +7,6 @@
 
 use crate::{
     failure::Failure,
-    files::text_file,
     options::Format,
     output::{Output, print_message},
 };
@@ -20,6 +19,7 @@ use meridian_proof::{
 use serde::Serialize;
 use std::{
     fs,
+    io::Read as _,
     path::{Path, PathBuf},
 };
 use tokio::time::Instant;
@@ -99,7 +99,7 @@ fn unreadable(path: &Path, why: &impl std::fmt::Display) -> Failure {
 }
 
 fn judge(file: &Path, workload: Option<&str>) -> Result<Vec<Judged>, Failure> {
-    let bytes = without_returns(text_file::read_large(file).map_err(|error| unreadable(file, &error))?);
+    let bytes = without_returns(read_text(file).map_err(|error| unreadable(file, &error))?);
     let events = history::read(bytes.as_slice()).map_err(|error| unreadable(file, &error))?;
     if events.is_empty() {
         return Err(unreadable(file, &"there are no events in it"));
@@ -121,6 +121,13 @@ fn judge(file: &Path, workload: Option<&str>) -> Result<Vec<Judged>, Failure> {
     Ok(check::checkers(&workload, &events).into_iter().map(judged).collect())
 }
 
+/// The text of a file of any size.
+fn read_text(path: &Path) -> std::io::Result<Vec<u8>> {
+    let mut text = Vec::new();
+    meridian_tls::text::decoded(fs::File::open(path)?, None).read_to_end(&mut text)?;
+    Ok(text)
+}
+
 /// Removes blanks and the `\r` of Windows from the ends of all lines.
 fn without_returns(text: Vec<u8>) -> Vec<u8> {
     let lines: Vec<&[u8]> = text.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii_end).collect();
@@ -131,7 +138,7 @@ fn without_returns(text: Vec<u8>) -> Vec<u8> {
 fn workload_of(file: &Path, events: &[Event]) -> Result<String, Failure> {
     let beside = file.with_file_name(RUN);
     if file.file_name().is_some_and(|name| name == HISTORY) && may_be(&beside, fs::Metadata::is_file) {
-        let bytes = text_file::read_large(&beside).map_err(|error| unreadable(&beside, &error))?;
+        let bytes = read_text(&beside).map_err(|error| unreadable(&beside, &error))?;
         let run: RunInfo = serde_json::from_slice(&bytes).map_err(|error| unreadable(&beside, &error))?;
         if run.schema != SCHEMA {
             return Err(unreadable(&beside, &format!("its schema is {:?}, this reads {SCHEMA:?}", run.schema)));

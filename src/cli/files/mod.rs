@@ -1,5 +1,6 @@
 //! Reads and writes files of rows, and loads their rows into a cluster.
 
+pub mod encoding;
 mod key_hash;
 pub(crate) mod loader;
 pub(crate) mod output_file;

@@ -1,22 +1,19 @@
-//! Reads text files as people save them: in UTF-8 or UTF-16, with or without a byte-order mark, with any line ends.
+//! Reads the lines of a file of rows, with any line ends.
 //!
 //! Invariants:
 //! * a byte-order mark is never a part of the text;
-//! * a file without a byte-order mark is read byte for byte, because rows may contain bytes that are not text;
-//! * a file that cannot be text is refused, with the cause and advice.
+//! * an archive is refused, with advice.
 
+use super::encoding::FileEncoding;
 use bytes::Bytes;
-use std::{
-    io::{self, BufRead, BufReader, Cursor, Read},
-    path::Path,
-};
+use encoding_rs::Encoding;
+use meridian_tls::text;
+use std::io::{self, BufRead, BufReader, Cursor, Read};
 
 /// Fewest bytes at the start of a file from which its form is chosen.
 const HEAD_BYTES: usize = 64 << 10;
 /// Longest line. It has room for a value of the largest size with every byte escaped.
 pub(crate) const LINE_BYTES_MAX: u64 = 16 << 20;
-/// Largest file with settings or secrets. A wrong path must not fill the memory.
-const SETTINGS_BYTES_MAX: u64 = 16 << 20;
 
 /// How the lines of a file end.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -44,8 +41,8 @@ pub struct Beginning {
     pub text: Bytes,
     /// Whether nothing follows.
     pub is_whole: bool,
-    /// Whether the file has a byte-order mark.
-    pub has_mark: bool,
+    /// The encoding that the file has.
+    pub encoding: FileEncoding,
 }
 
 /// Reads a text line by line.
@@ -61,17 +58,18 @@ impl std::fmt::Debug for Lines {
 }
 
 impl Lines {
-    /// Reads the beginning of a file, and detects its encoding and its line ends. The beginning grows until it `is_enough`,
+    /// Reads the beginning of a file, and detects its line ends. The beginning grows until it `is_enough`,
     /// or longer than the longest line. If it has `\r` and no `\n` outside of quotes, `has_lines` says whether these end lines.
     ///
     /// # Errors
-    /// When the file cannot be read, or is no text.
+    /// When the file cannot be read, or is an archive.
     pub fn of(
         file: impl Read + Send + 'static,
+        encoding: Option<&'static Encoding>,
         is_enough: impl Fn(&[u8]) -> bool,
         has_lines: impl Fn(&[u8]) -> bool,
     ) -> io::Result<(Self, Beginning)> {
-        let (mut rest, has_mark) = decoded(file)?;
+        let (mut rest, encoding) = decoded(file, encoding)?;
         let (mut head, mut more) = (Vec::new(), HEAD_BYTES as u64);
         let is_whole = loop {
             let is_whole = ((&mut rest).take(more).read_to_end(&mut head)? as u64) < more;
@@ -82,7 +80,7 @@ impl Lines {
         };
         let (end, head) = (line_end(&head, has_lines), Bytes::from(head));
         let text = Box::new(BufReader::with_capacity(2 * HEAD_BYTES, Cursor::new(head.clone()).chain(rest)));
-        Ok((Self { text, end }, Beginning { text: head, is_whole, has_mark }))
+        Ok((Self { text, end }, Beginning { text: head, is_whole, encoding }))
     }
 
     /// The line ends of the file.
@@ -100,7 +98,7 @@ impl Lines {
     /// Reads the next line into `line`, without its `\n`. Returns false at the end of the text.
     ///
     /// # Errors
-    /// When the file cannot be read, has an invalid character, or has a line that is too long.
+    /// When the file cannot be read, or has a line that is too long.
     pub fn next(&mut self, line: &mut Vec<u8>) -> io::Result<bool> {
         line.clear();
         self.append_next(line)
@@ -154,110 +152,24 @@ fn line_end(head: &[u8], has_lines: impl Fn(&[u8]) -> bool) -> LineEnd {
     if is_windows { LineEnd::CrLf } else { LineEnd::Lf }
 }
 
-/// Reads the whole text of a file with settings or secrets, and converts it to UTF-8 if it has a byte-order mark.
-///
-/// # Errors
-/// When the file cannot be read, is no text, or is too large.
-pub fn read(path: &Path) -> io::Result<Vec<u8>> {
-    let mut text = Vec::new();
-    decoded(std::fs::File::open(path)?)?.0.take(SETTINGS_BYTES_MAX + 1).read_to_end(&mut text)?;
-    if text.len() as u64 > SETTINGS_BYTES_MAX {
-        let message = format!("the file is larger than {} MiB", SETTINGS_BYTES_MAX >> 20);
-        return Err(io::Error::new(io::ErrorKind::FileTooLarge, message));
-    }
-    Ok(text)
-}
-
-/// The same as [`read`], for a file of any size.
-///
-/// # Errors
-/// When the file cannot be read, or is no text.
-pub fn read_large(path: &Path) -> io::Result<Vec<u8>> {
-    let mut text = Vec::new();
-    decoded(std::fs::File::open(path)?)?.0.read_to_end(&mut text)?;
-    Ok(text)
-}
-
-/// The text of a file without its byte-order mark, converted to UTF-8 if there was one. Also returns whether there was.
-fn decoded(mut file: impl Read + Send + 'static) -> io::Result<(Box<dyn Read + Send>, bool)> {
+/// The text of a file in UTF-8, and the encoding that it had.
+fn decoded(
+    mut file: impl Read + Send + 'static,
+    named: Option<&'static Encoding>,
+) -> io::Result<(impl Read + Send, FileEncoding)> {
     let mut head = Vec::new();
-    (&mut file).take(HEAD_BYTES as u64).read_to_end(&mut head)?;
-    let mark = match head.as_slice() {
-        [0xEF, 0xBB, 0xBF, ..] => 3,
-        [0xFF, 0xFE, 0, 0, ..] | [0, 0, 0xFE, 0xFF, ..] => return Err(no_text("is in UTF-32; save it as UTF-8")),
-        [0xFF, 0xFE, ..] | [0xFE, 0xFF, ..] => {
-            let big_endian = head[0] == 0xFE;
-            let rest = Cursor::new(head.split_off(2)).chain(file);
-            return Ok((Box::new(Utf16 { file: rest, big_endian, units: Vec::new(), text: Cursor::default() }), true));
-        }
-        [0x1F, 0x8B, ..] => return Err(no_text("is compressed; unpack it: zcat FILE | meridian kv load -")),
-        [b'P', b'K', 3, 4, ..] => {
-            return Err(no_text("is a workbook or a zip archive; save the sheet as CSV"));
-        }
-        _ if is_unmarked_utf16(&head) => {
-            return Err(no_text("is in UTF-16 and does not say so with a byte-order mark; save it as UTF-8"));
-        }
-        _ => 0,
-    };
-    Ok((Box::new(Cursor::new(head.split_off(mark)).chain(file)), mark > 0))
-}
+    (&mut file).take(4).read_to_end(&mut head)?;
 
-fn no_text(why: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, format!("the file {why}"))
-}
-
-/// Whether this looks like UTF-16 without a byte-order mark: many zeros at the even places and none at the odd ones, or
-/// the other way round.
-fn is_unmarked_utf16(head: &[u8]) -> bool {
-    let zeros = |first: usize| head.iter().skip(first).step_by(2).filter(|byte| **byte == 0).count();
-    let (even, odd) = (zeros(0), zeros(1));
-    head.len() >= 4 && even.min(odd) == 0 && even.max(odd) > head.len() / 4
-}
-
-/// Converts UTF-16 to UTF-8.
-struct Utf16<R> {
-    file: R,
-    big_endian: bool,
-    /// Bytes that were read and do not form a whole character yet.
-    units: Vec<u8>,
-    text: Cursor<Vec<u8>>,
-}
-
-impl<R: Read> Utf16<R> {
-    /// Reads and converts the next piece of the file.
-    fn decode_more(&mut self) -> io::Result<()> {
-        let is_within_character = !self.units.is_empty();
-        if (&mut self.file).take(HEAD_BYTES as u64).read_to_end(&mut self.units)? == 0 {
-            return if is_within_character { Err(no_text("ends within a character of UTF-16")) } else { Ok(()) };
-        }
-        let unit = |&pair: &[u8; 2]| {
-            if self.big_endian { u16::from_be_bytes(pair) } else { u16::from_le_bytes(pair) }
-        };
-        let mut units: Vec<u16> = self.units.as_chunks().0.iter().map(unit).collect();
-        // The last unit may be the first half of a character whose second half has not been read yet.
-        if units.last().is_some_and(|unit| (0xD800..0xDC00).contains(unit)) {
-            units.pop();
-        }
-        self.units.drain(..2 * units.len());
-        let text = String::from_utf16(&units).map_err(|_| no_text("says that it is in UTF-16, and is not"))?;
-        self.text = Cursor::new(text.into_bytes());
-        Ok(())
+    // Advice about encodings would mislead for these.
+    let no_text = |why: &str| Err(io::Error::new(io::ErrorKind::InvalidData, format!("the file {why}")));
+    match head.as_slice() {
+        [0x1F, 0x8B, ..] => return no_text("is compressed; unpack it: zcat FILE | meridian kv load -"),
+        [b'P', b'K', 3, 4] => return no_text("is a workbook or a zip archive; save the sheet as CSV"),
+        _ => {}
     }
-}
 
-impl<R: Read> Read for Utf16<R> {
-    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
-        loop {
-            let read = self.text.read(into)?;
-            if read > 0 || into.is_empty() {
-                return Ok(read);
-            }
-            self.decode_more()?;
-            if self.text.get_ref().len() as u64 == self.text.position() && self.units.is_empty() {
-                return Ok(0);
-            }
-        }
-    }
+    let encoding = FileEncoding::of(&head, named);
+    Ok((text::decoded(Cursor::new(head).chain(file), encoding.converted_from()), encoding))
 }
 
 #[cfg(test)]
@@ -269,7 +181,7 @@ mod tests {
     }
 
     fn lines(bytes: &[u8]) -> io::Result<(LineEnd, Vec<String>)> {
-        let (mut lines, _) = Lines::of(Cursor::new(bytes.to_vec()), |_| true, has_tab)?;
+        let (mut lines, _) = Lines::of(Cursor::new(bytes.to_vec()), None, |_| true, has_tab)?;
         let (mut all, mut line) = (Vec::new(), Vec::new());
         while lines.next(&mut line)? {
             all.push(String::from_utf8(line.clone()).unwrap());
@@ -277,43 +189,21 @@ mod tests {
         Ok((lines.end(), all))
     }
 
-    fn utf16(text: &str, big_endian: bool) -> Vec<u8> {
-        let unit = |unit: u16| if big_endian { unit.to_be_bytes() } else { unit.to_le_bytes() };
-        std::iter::once(0xFEFF).chain(text.encode_utf16()).flat_map(unit).collect()
-    }
-
-    #[test]
-    fn byte_order_marks_decide_the_encoding_and_are_not_text() {
-        let text = "grüße\t€ 🔧\nb\t2";
-        let expected = (LineEnd::Lf, vec!["grüße\t€ 🔧".to_owned(), "b\t2".to_owned()]);
-        assert_eq!(lines(text.as_bytes()).unwrap(), expected);
-        assert_eq!(lines(&[b"\xEF\xBB\xBF", text.as_bytes()].concat()).unwrap(), expected);
-        assert_eq!(lines(&utf16(text, false)).unwrap(), expected);
-        assert_eq!(lines(&utf16(text, true)).unwrap(), expected);
-        assert_eq!(lines(b"\xEF\xBB\xBF").unwrap().1, [""; 0]);
-        assert_eq!(lines(b"\xFF\xFE").unwrap().1, [""; 0]);
-    }
-
     #[test]
     fn long_files_in_utf16_are_read_whole() {
         // Some characters of two units are divided between two reads.
-        let text = format!("a{}", "🔧\t🔧\n".repeat(40_000));
-        let (_, all) = lines(&utf16(&text, false)).unwrap();
+        let text = format!("\u{feff}a{}", "🔧\t🔧\n".repeat(40_000));
+        let (_, all) = lines(&text.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<u8>>()).unwrap();
         assert_eq!(all.len(), 40_000);
         assert_eq!(all[0], "a🔧\t🔧");
         assert!(all[1..].iter().all(|line| line == "🔧\t🔧"));
     }
 
     #[test]
-    fn files_that_are_no_text_are_refused_with_the_cause() {
+    fn archives_are_refused_with_the_cause() {
         let refused = |bytes: &[u8]| lines(bytes).unwrap_err().to_string();
-        assert!(refused(&utf16("apple\tred\n", false)[2..]).contains("byte-order mark"));
         assert!(refused(b"\x1F\x8B\x08\0").contains("zcat"));
         assert!(refused(b"PK\x03\x04\x14").contains("workbook"));
-        assert!(refused(b"\xFF\xFE\0\0a\0\0\0").contains("UTF-32"));
-        assert!(refused(b"\xFF\xFEa\0b").contains("UTF-16"));
-        assert!(refused(b"\xFF\xFE\0\xDCa\0").contains("UTF-16"));
-        assert!(lines(b"k\tvalue\0\nl\tother\0\n").is_ok(), "a few zero bytes are data");
     }
 
     #[test]
@@ -338,7 +228,7 @@ mod tests {
     #[test]
     fn a_line_that_does_not_end_is_refused() {
         let endless = io::repeat(b'a');
-        let (mut lines, _) = Lines::of(endless, |_| false, has_tab).unwrap();
+        let (mut lines, _) = Lines::of(endless, None, |_| false, has_tab).unwrap();
         assert!(lines.next(&mut Vec::new()).unwrap_err().to_string().contains("longer than"));
     }
 }

@@ -1,11 +1,8 @@
 //! The cluster that the user asks for, from a file and flags, and the settings that follow from it for each host.
 
-use crate::{
-    commands::{
-        cert,
-        start::config::{Layers, resolve},
-    },
-    files::text_file,
+use crate::commands::{
+    cert,
+    start::config::{Layers, resolve},
 };
 use anyhow::{Context as _, anyhow, bail, ensure};
 use meridian_base::words::counted;
@@ -103,7 +100,7 @@ impl Host {
 /// Reads a text in UTF-8 or UTF-16, with any line ends.
 pub(super) fn read_text(path: &Path) -> anyhow::Result<String> {
     let cannot_read = || format!("cannot read {}", path.display());
-    let bytes = text_file::read(path).with_context(cannot_read)?;
+    let bytes = meridian_tls::text::read(path).with_context(cannot_read)?;
     let text = String::from_utf8(bytes).ok().context("save it as UTF-8").with_context(cannot_read)?;
     Ok(text.replace("\r\n", "\n").replace('\r', "\n"))
 }

@@ -3,6 +3,7 @@
 //! One thread reads the file and gathers rows into batches (`RowBatcher`), and a `Loader` sends the batches.
 //!
 //! Invariants:
+//! * a file of lines that does not fit its encoding writes nothing. From a pipe, the load ends at the first wrong row;
 //! * a load that ends early says which rows are written, and how to continue;
 //! * a row never stays for longer than its file says. Rows whose end has passed are not written, and neither are those of
 //!   leases: nobody would renew these. A note counts them.
@@ -11,6 +12,7 @@ use crate::{
     amounts::patience,
     failure::Failure,
     files::{
+        encoding,
         loader::{Input, LoadOptions, Loader, Skipped, StopReason, Totals},
         records::{Batch, Row},
         rows::{LineError, ReadOptions, RecordFormat, RowReader},
@@ -23,6 +25,7 @@ use crate::{
 };
 use anyhow::Context as _;
 use clap::Args;
+use encoding_rs::Encoding;
 use futures_util::{Stream, StreamExt as _, stream};
 use indicatif::{HumanBytes, HumanCount, ProgressBar, ProgressStyle};
 use meridian_base::words::counted;
@@ -49,11 +52,14 @@ const READ_AHEAD: usize = 4;
 /// Write all rows of a CSV, TSV or JSON file, or of an export of etcd or Consul
 #[derive(Args, Debug)]
 pub struct Load {
-    /// File with rows; `-` is standard input; in CSV and TSV, text that is not valid UTF-8 is read as Windows-1252
+    /// File with rows; `-` is standard input
     file: PathBuf,
     /// Form of the file; by default its extension or its content decides
     #[arg(long, value_enum, ignore_case = true)]
     format: Option<RecordFormat>,
+    /// Encoding of a file without a byte-order mark, such as windows-1252; by default UTF-8
+    #[arg(long, value_name = "LABEL", value_parser = encoding::parse_label)]
+    encoding: Option<&'static Encoding>,
     /// Column or field with the key, by name or number; by default the first
     #[arg(long, value_name = "NAME")]
     key_column: Option<String>,
@@ -89,7 +95,7 @@ pub struct Load {
 
 impl Load {
     fn read_options(&self) -> Result<ReadOptions, Failure> {
-        let Self { raw, quoted, separator, from_line, .. } = *self;
+        let Self { encoding, raw, quoted, separator, from_line, .. } = *self;
         // People also call files `.tsv` or `.txt` that have commas.
         let by_name = || RecordFormat::of_path(&self.file).filter(|format| *format != RecordFormat::Tsv);
         let (format, header) = (self.format.or_else(by_name), self.header.or_else(|| self.no_header.then_some(0)));
@@ -100,7 +106,7 @@ impl Load {
             ));
         }
         let (key_column, value_column) = (self.key_column.clone(), self.value_column.clone());
-        Ok(ReadOptions { format, raw, quoted, separator, header, key_column, value_column, from_line })
+        Ok(ReadOptions { format, encoding, raw, quoted, separator, header, key_column, value_column, from_line })
     }
 }
 
@@ -119,6 +125,8 @@ struct RowBatcher {
     keys: KeyText,
     /// Name of the file, for messages.
     file: String,
+    /// The same file, to check its encoding before the first row is sent. A pipe cannot be read twice.
+    second_handle: Option<File>,
     progress: ProgressBar,
 }
 
@@ -135,7 +143,11 @@ impl RowBatcher {
     }
 
     /// Sends all rows to the loader. If a line cannot be read, the rows before it are sent first.
-    fn run(&self, file: impl io::Read + Send + 'static, to: &mpsc::Sender<Input>) -> Result<(), LineError> {
+    fn run(mut self, file: impl io::Read + Send + 'static, to: &mpsc::Sender<Input>) -> Result<(), LineError> {
+        if let Some(same_file) = self.second_handle.take() {
+            RowReader::open(same_file, self.keys, &self.options)?.check_encoding()?;
+        }
+
         let mut reader = RowReader::open(self.progress.wrap_read(file), self.keys, &self.options)?;
         let mut unsent = Unsent::default();
         let result = self.read(&mut reader, &mut unsent, to);
@@ -206,7 +218,9 @@ pub async fn load(
     let (input, size) = open(&args.file)?;
     let progress = progress_bar(size);
     let began = Instant::now();
-    let reader = RowBatcher { options: read_options, keys, file: file.clone(), progress: progress.clone() };
+    let second_handle = size.map(|_| File::open(&args.file)).transpose()?;
+    let reader =
+        RowBatcher { options: read_options, keys, file: file.clone(), second_handle, progress: progress.clone() };
     let mut rows = reader.start(input)?;
     let load_options = LoadOptions {
         keyspace: options.keyspace.clone(),
@@ -370,7 +384,8 @@ mod tests {
     /// What the reader sends, with the ends of the rows.
     fn inputs(file: &[u8]) -> (Vec<(u64, Option<u64>)>, Skipped) {
         let (keys, options) = (KeyText::new(KeyKind::Bytes), ReadOptions::default());
-        let reader = RowBatcher { options, keys, file: "f".to_owned(), progress: ProgressBar::hidden() };
+        let reader =
+            RowBatcher { options, keys, file: "f".to_owned(), second_handle: None, progress: ProgressBar::hidden() };
         let mut inputs = reader.start(io::Cursor::new(file.to_vec())).unwrap();
         let (mut all, mut skipped) = (Vec::new(), Skipped::default());
         loop {

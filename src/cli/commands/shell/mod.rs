@@ -31,11 +31,12 @@ use crate::{
 };
 use clap::{Args, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 use meridian_env::Scope;
+use meridian_tls::text;
 use prompt::Prompt;
 use signals::Signals;
 use std::{
     ffi::OsString,
-    io::{self, BufRead as _, IsTerminal as _, Read as _},
+    io::{self, BufRead, BufReader, IsTerminal as _},
     os::unix::ffi::OsStringExt as _,
 };
 use tokio::task::block_in_place;
@@ -163,12 +164,11 @@ impl Session {
     }
 
     async fn run_script(&mut self, stop_on_error: bool) -> Result<(), Failure> {
+        // Nothing is read ahead, because a command such as `kv load -` takes the lines behind its own.
+        let mut script = BufReader::with_capacity(1, text::decoded(io::stdin(), None));
         let mut first = Ok(());
         for number in 1_u64.. {
-            let Some(mut line) = self.signals.while_waiting(|| block_in_place(read_line))? else { break };
-            if number == 1 {
-                line = without_mark(line)?;
-            }
+            let Some(line) = self.signals.while_waiting(|| block_in_place(|| read_line(&mut script)))? else { break };
             let failure = match self.run_line(&line).await {
                 Ok(Next::Line) => continue,
                 Ok(Next::End) => break,
@@ -270,25 +270,13 @@ fn parse(words: Vec<OsString>, shell: &Options) -> Result<Line, clap::Error> {
 }
 
 /// The next line of a script.
-fn read_line() -> Result<Option<Vec<u8>>, Failure> {
+fn read_line(script: impl BufRead) -> Result<Option<Vec<u8>>, Failure> {
     let mut line = Vec::new();
-    let read = io::stdin().lock().take(LINE_BYTES_MAX).read_until(b'\n', &mut line)?;
+    let read = script.take(LINE_BYTES_MAX).read_until(b'\n', &mut line)?;
     if read as u64 == LINE_BYTES_MAX {
         return Err(Failure::Usage("error: a line of the script is longer than 16 MiB".to_owned()));
     }
     Ok((read > 0).then_some(line))
-}
-
-/// The first line of a script without the byte-order mark that some editors write. The rest is not waited for, because
-/// another program may write it line by line.
-fn without_mark(line: Vec<u8>) -> Result<Vec<u8>, Failure> {
-    match line.as_slice() {
-        [0xEF, 0xBB, 0xBF, rest @ ..] => Ok(rest.to_vec()),
-        [0xFF, 0xFE, ..] | [0xFE, 0xFF, ..] => {
-            Err(Failure::Usage("error: the script is in UTF-16; save it as UTF-8".to_owned()))
-        }
-        _ => Ok(line),
-    }
 }
 
 #[cfg(test)]
@@ -321,13 +309,6 @@ mod tests {
         let other = parse(words("kv get k --keyspace b -o plain --consistency eventual"), &shell).unwrap().options;
         assert_eq!((other.keyspace.as_str(), other.output, other.consistency), ("b", Format::Plain, Level::Eventual));
         assert_eq!((other.endpoints.len(), other.hex, other.given.keyspace), (2, true, true));
-    }
-
-    #[test]
-    fn a_script_can_begin_with_a_byte_order_mark() {
-        assert_eq!(without_mark(b"\xEF\xBB\xBFget a\r\n".to_vec()).unwrap(), b"get a\r\n");
-        assert_eq!(without_mark(b"get a".to_vec()).unwrap(), b"get a");
-        assert!(without_mark(b"\xFF\xFEg\0".to_vec()).unwrap_err().to_string().contains("UTF-16"));
     }
 
     #[test]

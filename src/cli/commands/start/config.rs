@@ -100,8 +100,7 @@ impl Resolver {
     fn read_file(&mut self, layers: &Layers) {
         let Some((path, text)) = &layers.file else { return };
         let path = path.display().to_string();
-        // Editors on Windows put a byte-order mark before the text.
-        match text.trim_start_matches('\u{feff}').parse::<toml::Table>() {
+        match text.parse::<toml::Table>() {
             Ok(table) => self.read_table("", &table, &path),
             Err(error) => {
                 self.lacks_file = true;
@@ -345,7 +344,7 @@ mod tests {
 
     #[test]
     fn files_as_editors_on_windows_save_them_are_read() {
-        let text = "\u{feff}# node\r\nzone = \"a\"\r\nstorage = \"Disk\"\r\n\r\n[log]\r\nformat = \"JSON\"\r\n";
+        let text = "# node\r\nzone = \"a\"\r\nstorage = \"Disk\"\r\n\r\n[log]\r\nformat = \"JSON\"\r\n";
         let (config, _) = resolve(&layers(text, &[], &[])).unwrap();
         assert_eq!((config.zone.as_str(), config.storage, config.log_format), ("a", Storage::Disk, LogFormat::Json));
         let errors = resolve(&layers("LISTEN = 'x'\n[Limits]\nKey_Bytes_Max = 1", &[], &[])).unwrap_err();

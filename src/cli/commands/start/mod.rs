@@ -9,7 +9,6 @@ pub mod config;
 
 use crate::{
     failure::Failure,
-    files::text_file,
     forced_stop,
     output::{Output, announce, print_message},
 };
@@ -126,7 +125,7 @@ impl Start {
             Some(path) => {
                 let path = std::path::absolute(path)?;
                 let cannot_read = || format!("cannot read {}", path.display());
-                let text = text_file::read(&path).with_context(cannot_read)?;
+                let text = meridian_tls::text::read(&path).with_context(cannot_read)?;
                 let text = String::from_utf8(text).with_context(cannot_read)?;
                 Some((path, text))
             }

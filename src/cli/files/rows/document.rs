@@ -89,7 +89,9 @@ impl<R: BufRead> Scanner<R> {
     fn name(&mut self) -> io::Result<String> {
         let text = self.value()?;
         let name = serde_json::from_slice(&text).ok().filter(|_| self.takes(b':').unwrap_or(false));
-        name.ok_or_else(|| io::Error::other(format!("{} is no name of a field; JSON has no comments", shown(&text))))
+        name.ok_or_else(|| {
+            io::Error::other(format!("{} is no name of a field; JSON is UTF-8, and has no comments", shown(&text)))
+        })
     }
 }
 

@@ -96,16 +96,6 @@ fn unquoted(mut tail: &[u8]) -> Result<(Vec<u8>, &[u8]), String> {
     }
 }
 
-/// Reads text in UTF-8, or else in Windows-1252, in which spreadsheets save Western languages.
-pub(super) fn decoded(text: &[u8]) -> Cow<'_, str> {
-    /// The characters from 0x80 to 0x9F. All others are those of Unicode.
-    const SPECIAL: &str = "€\u{81}‚ƒ„…†‡ˆ‰Š‹Œ\u{8d}Ž\u{8f}\u{90}‘’“”•–—˜™š›œ\u{9d}žŸ";
-    let of = |byte: &u8| {
-        byte.checked_sub(0x80).and_then(|at| SPECIAL.chars().nth(at.into())).unwrap_or_else(|| char::from(*byte))
-    };
-    std::str::from_utf8(text).map_or_else(|_| text.iter().map(of).collect(), Cow::Borrowed)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -10,7 +10,7 @@
 //! | it has more than two cells, all different and none a number | `Tier,Futter,Pfleger` |
 //! | it begins with a usual name, and only its cells lack capitals | `name,town` above `Anna,Oslo` and `Ben,Rome` |
 
-use super::fields::{Dialect, decoded};
+use super::fields::Dialect;
 
 /// The separators that are tried. Of two that fit equally well, the earlier wins: `a;1,50` has a decimal comma.
 const SEPARATORS: &[u8] = b"\t;,|";
@@ -105,7 +105,7 @@ impl Head {
                 (next_line, is_open) = (next_line + 1, dialect.ends_in_quotes(more, true));
             }
             let cells = dialect.split(&text).unwrap_or_default();
-            let cells = cells.iter().map(|cell| decoded(cell).trim().to_owned()).collect();
+            let cells = cells.iter().map(|cell| String::from_utf8_lossy(cell).trim().to_owned()).collect();
             rows.extend(Some(Sample { line, next_line, cells, text }).filter(|row| row.filled() > 0));
         }
         Self { dialect, rows, first_line, rival: None }

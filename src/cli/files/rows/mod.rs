@@ -41,6 +41,7 @@ pub use writer::RowWriter;
 use crate::{row_end::RowEnd, text::visible};
 use bytes::Bytes;
 use clap::ValueEnum;
+use encoding_rs::Encoding;
 use std::path::Path;
 use warning::RowWarning;
 
@@ -91,6 +92,8 @@ impl RecordFormat {
 pub struct ReadOptions {
     /// `None`: the content decides.
     pub format: Option<RecordFormat>,
+    /// The encoding of a file without a byte-order mark. `None`: UTF-8.
+    pub encoding: Option<&'static Encoding>,
     /// TSV: a backslash is no escape.
     pub raw: bool,
     /// TSV: fields may be in quotes.

@@ -330,9 +330,6 @@ fn value_of(text: &[u8]) -> Result<Bytes, String> {
 
 /// Checks that a text is JSON.
 fn check(text: &[u8]) -> Result<(), String> {
-    if std::str::from_utf8(text).is_err() {
-        return Err(format!("{} is not in UTF-8; save the file in UTF-8", shown(text)));
-    }
     let Err(error) = serde_json::from_slice::<IgnoredAny>(text) else { return Ok(()) };
     let hint = match text.trim_ascii() {
         [b'{', .., b','] => "; there must be no comma after the object",

@@ -10,7 +10,10 @@ use super::{
     warning::RowWarnings,
 };
 use crate::{
-    files::text_file::{LineEnd, Lines},
+    files::{
+        encoding::FileEncoding,
+        text_file::{LineEnd, Lines},
+    },
     text::KeyText,
 };
 use std::io::{self, Read};
@@ -21,6 +24,7 @@ const FIRST_LINES_MAX: usize = 1 << 20;
 /// Reads the rows of a file.
 pub struct RowReader {
     source: Source,
+    encoding: FileEncoding,
     keys: KeyText,
     /// The first line that can have a row.
     from_line: u64,
@@ -41,6 +45,14 @@ fn has_inner_return(line: &[u8]) -> bool {
     crate::files::text_file::unquoted_ends(line.trim_ascii_end()).any(|at| line[at] == b'\r')
 }
 
+/// Checks the encoding of a line before any row is written. A wrong one refuses the whole file.
+fn check_line(encoding: FileEncoding, line: u64, text: &[u8]) -> Result<(), LineError> {
+    encoding.check(text).map_err(|why| LineError {
+        line: 0,
+        message: format!("line {line}, {}, {why}\n  written: nothing", shown(text)),
+    })
+}
+
 impl RowReader {
     /// Reads the beginning of a file, and chooses its form.
     ///
@@ -55,12 +67,20 @@ impl RowReader {
             let may_be_tsv = options.format.is_none_or(|format| format == RecordFormat::Tsv);
             !may_be_tsv || pieces().filter(|piece| piece.contains(&separator)).count() != 1
         };
-        let (lines, beginning) = Lines::of(file, is_enough, has_lines).map_err(|error| of_file(error.to_string()))?;
+        let (lines, beginning) =
+            Lines::of(file, options.encoding, is_enough, has_lines).map_err(|error| of_file(error.to_string()))?;
         let (head, end) = (&beginning.text[..], lines.end().byte());
         let mut first: Vec<&[u8]> = head.split(|byte| *byte == end).take(FIRST_LINES_MAX).map(without_return).collect();
         if !beginning.is_whole && first.len() > 1 {
             first.pop(); // it may go on behind the head
         }
+
+        // In a wrong encoding, the guesses below would fail with errors that mislead.
+        let encoding = beginning.encoding;
+        for (line, text) in (1..).zip(&first).filter(|(_, text)| text.len() < head.len() || beginning.is_whole) {
+            check_line(encoding, line, text)?;
+        }
+
         let mut start = Start::default();
         let options = &mut options.clone();
         if let Some(comments) = Comments::of(&first, options) {
@@ -81,7 +101,22 @@ impl RowReader {
             _ => start.json(lines, head, &first, options),
         };
         let (from_line, warnings) = (options.from_line.max(start.first_line), RowWarnings::default());
-        Ok(Self { source, keys, from_line, next_line: 1, text: Vec::new(), warnings, notes: start.notes })
+        Ok(Self { source, encoding, keys, from_line, next_line: 1, text: Vec::new(), warnings, notes: start.notes })
+    }
+
+    /// Reads a file of lines to its end, and checks that all of it fits its encoding.
+    ///
+    /// # Errors
+    /// The first line that does not fit.
+    pub fn check_encoding(mut self) -> Result<(), LineError> {
+        let Source::Lines(lines, _) = &mut self.source else { return Ok(()) };
+        let mut line = 1;
+        // No load gets past a line that cannot be read, and the load says why.
+        while let Ok(true) = lines.next(&mut self.text) {
+            check_line(self.encoding, line, &self.text)?;
+            line += 1;
+        }
+        Ok(())
     }
 
     /// The line at which reading goes on.
@@ -122,6 +157,9 @@ impl RowReader {
 
     fn read(&mut self) -> (u64, Result<Step, String>) {
         let (line, keys) = (self.next_line, self.keys);
+        let encoding = self.encoding;
+        let check = |text: &[u8]| encoding.check(text).map_err(|why| format!("{} {why}", shown(text)));
+
         let (lines, form) = match &mut self.source {
             Source::Lines(lines, form) => (lines, &*form),
             Source::Document(document, objects) => {
@@ -130,8 +168,10 @@ impl RowReader {
                 let step = found.and_then(|found| match found {
                     None => Ok(Step::End),
                     Some(_) if document.line < self.from_line => Ok(Step::Nothing),
-                    Some(Found::Row(text)) => objects.parse(keys, &text).map(Step::Row),
+                    Some(Found::Row(text)) => check(&text).and_then(|()| objects.parse(keys, &text)).map(Step::Row),
                     Some(Found::Field(name, text)) if document.shape == Shape::Map => {
+                        check(name.as_ref())?;
+                        check(&text)?;
                         objects::of_field(keys, &name, &text).map(Step::Row)
                     }
                     Some(Found::Field(name, text)) => {
@@ -145,6 +185,9 @@ impl RowReader {
         let is_skipped = line < self.from_line;
         let step = form.read(lines, &mut self.text, is_skipped).and_then(|count| {
             self.next_line += count;
+            if !is_skipped {
+                check(&self.text)?;
+            }
             let parsed = match form {
                 _ if count == 0 => return Ok(Step::End),
                 _ if is_skipped => None,

@@ -44,7 +44,7 @@ pub(super) fn is_enough(head: &[u8]) -> bool {
     row_ends.nth(TITLES_MAX + 2).is_some() && has_whole_value(head)
 }
 
-/// The form of a file whose name says nothing. In doubt it is TSV, as in earlier releases.
+/// The form of a file whose name says nothing. In doubt it is TSV, the form of a dump.
 pub(super) fn format_of(head: &[u8], lines: &[&[u8]], options: &ReadOptions) -> RecordFormat {
     let has_tab = |line: &[u8]| line.contains(&b'\t');
     let first = lines.iter().copied().find(|line| line.iter().any(|byte| *byte != b' ')).unwrap_or_default();
@@ -146,7 +146,7 @@ impl Start {
         self.table(&head, header, options)
     }
 
-    /// Earlier releases have loaded every line of TSV, so only strong signs make a header.
+    /// Every line of a dump is a row, so only strong signs make a header.
     pub(super) fn tsv(
         &mut self,
         beginning: &Beginning,
@@ -225,7 +225,7 @@ impl Start {
 
 /// Whether `kv dump` may have written these lines: each has one tab, and their keys ascend.
 ///
-/// Releases 0.1 and 0.2 do not escape a first row that looks like a header. So that is a header only if the file also has
+/// The dumps of 0.1 and 0.2 do not escape a first row that looks like a header. So that is a header only if the file also has
 /// something that no dump has: a byte-order mark, a carriage return, or no line end after its last row.
 fn may_be_dump(beginning: &Beginning, lines: &[&[u8]]) -> bool {
     let key = |line: &&[u8]| match Vec::from_iter(line.splitn(3, |byte| *byte == b'\t'))[..] {
@@ -236,7 +236,7 @@ fn may_be_dump(beginning: &Beginning, lines: &[&[u8]]) -> bool {
     let Some(keys) = lines.iter().map(key).collect::<Option<Vec<_>>>() else { return false };
     let numbers: Option<Vec<u64>> = keys.iter().map(|key| str::from_utf8(key).ok()?.parse().ok()).collect();
     let is_sorted = keys.is_sorted_by(|a, b| a < b) || numbers.is_some_and(|all| all.is_sorted_by(|a, b| a < b));
-    let Beginning { text, is_whole, has_mark } = beginning;
-    let is_edited = *has_mark || text.contains(&b'\r') || *is_whole && !text.ends_with(b"\n");
+    let Beginning { text, is_whole, encoding } = beginning;
+    let is_edited = encoding.has_mark() || text.contains(&b'\r') || *is_whole && !text.ends_with(b"\n");
     is_sorted && !(is_edited && lines.first().is_some_and(|line| is_sure_header(line)))
 }

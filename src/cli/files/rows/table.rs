@@ -1,12 +1,8 @@
 //! Turns the cells of a table into a row. Cells are text: `007` and `12,50` stay as they are.
 
 use super::{
-    Parsed, ReadOptions, Step, WHOLE_ROW,
-    cell::TEXT_MARK,
-    fields::{Dialect, decoded},
-    not_among, place_of, shown,
-    warning::RowWarning,
-    writer::CSV_COLUMNS,
+    Parsed, ReadOptions, Step, WHOLE_ROW, cell::TEXT_MARK, fields::Dialect, not_among, place_of, shown,
+    warning::RowWarning, writer::CSV_COLUMNS,
 };
 use crate::{
     row_end::{self, RowEnd},
@@ -96,8 +92,7 @@ impl Table {
 
     /// Reads a row.
     pub(super) fn parse(&self, keys: KeyText, bytes: &[u8]) -> Result<Step, String> {
-        let text = decoded(bytes);
-        let fields = self.dialect.split(text.as_bytes())?;
+        let fields = self.dialect.split(bytes)?;
         let cells: Vec<Cow<'_, str>> = fields.iter().map(|field| String::from_utf8_lossy(field)).collect();
         let (width, separator) = (self.names.len(), char::from(self.dialect.separator).escape_default());
         let filled = cells.iter().rposition(|cell| !cell.trim().is_empty()).map_or(0, |last| last + 1);
@@ -132,7 +127,7 @@ impl Table {
             }
         };
         let (end, left_out) = self.rest(&cells)?;
-        let has_spaces = || Dialect::of(self.dialect.separator).split(text.as_bytes()).as_ref() != Ok(&fields);
+        let has_spaces = || Dialect::of(self.dialect.separator).split(bytes).as_ref() != Ok(&fields);
         let warnings = [
             (key.is_empty() && !self.is_dump, RowWarning::EmptyKey),
             (
@@ -142,7 +137,6 @@ impl Table {
             (!self.is_dump && SUMS.iter().any(|sums| sums.as_bytes().eq_ignore_ascii_case(&key)), RowWarning::Sums),
             (cells.len() < width, RowWarning::FewerCells),
             (self.dialect.skips_spaces && !self.is_dump && has_spaces(), RowWarning::SpacesSkipped),
-            (matches!(text, Cow::Owned(_)), RowWarning::Windows1252),
         ];
         let warnings = warnings.into_iter().filter_map(|(holds, warning)| holds.then_some(warning));
         Ok(Step::Row(Parsed { key, value, end, warnings: warnings.chain(left_out).collect() }))

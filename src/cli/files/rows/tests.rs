@@ -127,8 +127,6 @@ fn tables_of_two_columns_give_the_same_rows_however_they_were_saved() {
         has_rows(&ReadOptions::default(), file, "A-1=grüße|B-2=12,50");
         has_rows(&of(RecordFormat::Csv), file, "A-1=grüße|B-2=12,50");
     }
-    let western = read(b"id;name\nA-1;gr\xFC\xDFe \x80\n");
-    assert!(western.rows == "A-1=grüße €" && western.notes.contains("2: key \"A-1\""), "{western:?}");
 }
 
 #[test]
@@ -318,4 +316,58 @@ fn a_dump_of_the_store_of_etcd_has_what_its_clients_see() {
         "key": "aw==", "create_revision": 2, "mod_revision": 9, "version": 3, "value": "c21hbGw=", "lease": 5,
     });
     assert_eq!(serde_json::from_str::<serde_json::Value>(&leased).unwrap()["kvs"][0], expected);
+}
+
+fn in_encoding(label: &str) -> ReadOptions {
+    ReadOptions { encoding: Some(crate::files::encoding::parse_label(label).unwrap()), ..ReadOptions::default() }
+}
+
+#[test]
+fn a_file_in_another_encoding_loads_only_if_that_is_named() {
+    let unmarked: Vec<u8> = "a\t1\nb\t2\n".encode_utf16().flat_map(u16::to_le_bytes).collect();
+    for (file, label, rows) in [
+        (&b"id;name\nA-1;gr\xFC\xDFe \x80\n"[..], "windows-1252", "A-1=grüße €"),
+        (b"\xCF\xF0\xE8\t1\n", "CP1251", "При=1"),
+        (b"{\"key\":\"\x83\x5C\",\"value\":\"1\"}\n", "shift_jis", "ソ=1"),
+        (&unmarked, "utf-16le", "a=1|b=2"),
+    ] {
+        let refused = read(file);
+        assert!(refused.rows.is_empty() && refused.error.contains("--encoding"), "{refused:?}");
+        let named = read_with(BYTES, &in_encoding(label), file);
+        assert_eq!((&*named.rows, &*named.error), (rows, ""));
+    }
+}
+
+#[test]
+fn a_damaged_character_changes_no_key() {
+    // The beginning of a file is checked as a whole, and each later row by itself.
+    for rows_before in [0, 20_000] {
+        for (first, row, last) in [
+            ("key,value\n", "#,1\n", ""),
+            ("", "#\t1\n", ""),
+            ("", "{\"key\":\"#\",\"value\":\"1\"}\n", ""),
+            ("[", "[\"#\",\"1\"],", "[\"z\",\"1\"]]"),
+            ("{", "\"#\":\"1\",", "\"z\":\"1\"}"),
+        ] {
+            let before: String = (0..rows_before).map(|number| row.replace('#', &format!("k{number:05}"))).collect();
+            let text = format!("{first}{before}{}{last}", row.replace('#', "x#"));
+            let utf8 = || text.bytes().map(|byte| if byte == b'#' { 0xC3 } else { byte });
+            let half_a_pair = |unit| if unit == u16::from(b'#') { 0xDC00 } else { unit };
+            let utf16 = [0xFEFF].into_iter().chain(text.encode_utf16().map(half_a_pair)).flat_map(u16::to_le_bytes);
+
+            for (options, file, cause) in [
+                (ReadOptions::default(), utf8().collect::<Vec<u8>>(), "is not valid UTF-8"),
+                (in_encoding("utf-8"), utf8().collect(), "is not valid UTF-8"),
+                (in_encoding("euc-kr"), utf8().collect(), "is not valid EUC-KR"),
+                (ReadOptions::default(), "\u{feff}".bytes().chain(utf8()).collect(), "a damaged character of UTF-8"),
+                (ReadOptions::default(), utf16.collect(), "a damaged character of UTF-16LE"),
+            ] {
+                let read = read_with(BYTES, &options, file);
+                let is_bad_name = first == "{" && read.error.contains("JSON is UTF-8");
+                assert!(read.error.contains(cause) || is_bad_name, "{row:?} behind {rows_before} rows: {}", read.error);
+                assert!(read.parsed.iter().all(|row| row.key.starts_with(b"k")), "{row:?}: {cause}");
+            }
+        }
+    }
+    assert_eq!(read("\u{fffd}\t1\n").rows, "\u{fffd}=1", "in UTF-8, it is a character like any other");
 }

@@ -70,8 +70,6 @@ impl Tsv {
             Some(RowWarning::Quoted)
         } else if self.raw && value.ends_with(b"\r") {
             Some(RowWarning::CarriageReturn)
-        } else if std::str::from_utf8(key).is_err() || std::str::from_utf8(value).is_err() {
-            Some(RowWarning::NotUtf8)
         } else {
             None
         }

@@ -39,16 +39,12 @@ pub(super) enum RowWarning {
     SpaceInKey,
     /// The row has fewer cells than the table has columns.
     FewerCells,
-    /// The row is not in UTF-8, and was converted.
-    Windows1252,
     /// The value is a list of objects, each of which may be meant as a row.
     ListAsValue,
     /// The row seems to have more than two columns.
     FurtherColumn,
     /// The key is empty.
     EmptyKey,
-    /// The key or the value is not in UTF-8.
-    NotUtf8,
     /// The value ends in a carriage return.
     CarriageReturn,
     /// The key is a large number, which a JSON tool may have rounded.
@@ -99,10 +95,6 @@ impl RowWarning {
             Self::FewerCells => {
                 format!("key {key} has fewer cells than the table has columns; the missing ones are empty")
             }
-            Self::Windows1252 => format!(
-                "key {key} or its value is not in UTF-8, and is read as Windows-1252; if the language is not Western European, \
-                 save the file as \"CSV UTF-8\" and load it again"
-            ),
             Self::ListAsValue => format!(
                 "the list in field {key} is loaded as one value; if each of its objects is a row, load only the list: \
                  jq .FIELD FILE | meridian kv load -"
@@ -112,10 +104,6 @@ impl RowWarning {
                  load a table with more than two columns, say --format csv"
             ),
             Self::EmptyKey => "this row is loaded under the empty key".to_owned(),
-            Self::NotUtf8 => format!(
-                "key {key} or its value is not in UTF-8, and is loaded byte for byte; if it is text, convert the file \
-                 first: iconv -f WINDOWS-1252 -t UTF-8 FILE"
-            ),
             Self::CarriageReturn => {
                 format!("the value of key {key} ends in a carriage return, which is loaded: other lines have none")
             }

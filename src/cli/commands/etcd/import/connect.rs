@@ -89,7 +89,9 @@ impl SourceArgs {
         let Some(name) = self.source_user.clone() else { return Ok(None) };
         let password = match (&self.source_password_file, std::env::var(PASSWORD_VARIABLE)) {
             (Some(file), _) => {
-                let text = std::fs::read_to_string(file).with_context(|| format!("cannot read {}", file.display()))?;
+                let cannot_read = || format!("cannot read {}", file.display());
+                let text = meridian_tls::text::read(file).with_context(cannot_read)?;
+                let text = String::from_utf8(text).with_context(cannot_read)?;
                 text.trim_end_matches(['\r', '\n']).to_owned()
             }
             (None, Ok(password)) => password,
