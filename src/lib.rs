@@ -56,13 +56,14 @@
 //!
 //! # Formats
 //!
-//! Users have data and programs of earlier releases, and during an upgrade nodes of different releases run together. So
-//! four rules hold for everything that is stored or sent between nodes:
+//! Users have data of all earlier releases, and during an upgrade nodes run beside those of the release before. So four
+//! rules hold for everything that is stored or sent between nodes:
 //!
-//! 1. Code reads all formats since the first release.
-//! 2. Code writes the oldest format that can hold the value, as [`placement::State::encode`] does. Encoders do not know
-//!    which releases run in the cluster.
-//! 3. What the first release cannot read is refused where it would be proposed or sent, until the cluster's [`feature`]
+//! 1. Code reads all that any release has stored, and replays it to the same state. Of messages, it reads only those of
+//!    the release before. Each release deletes the branches for the one before that.
+//! 2. An encoder never changes the bytes of a value, because digests and fingerprints are made of them. A new format is
+//!    only for values that the old ones cannot hold, as in [`placement::State::encode`].
+//! 3. What the release before cannot read is refused where it would be proposed or sent, until the cluster's [`feature`]
 //!    level allows it.
 //! 4. The effect of a log entry depends only on its bytes and the state. So constants that are used while an entry is
 //!    applied are part of the format: those of [`kv::SessionLimits`], [`placement::limits`] and [`placement::Ring`]. If

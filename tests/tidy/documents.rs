@@ -7,16 +7,8 @@ use std::path::{Path, PathBuf};
 const PAGE_WORDS_MAX: usize = 2_500;
 const GENERATED: [&str; 4] = ["configuration.md", "alerts.md", "findings.md", "metrics.md"];
 /// The pages that may name releases and feature levels.
-const ABOUT_RELEASES: [&str; 8] = [
-    "upgrade.md",
-    "releases.md",
-    "older-releases.md",
-    "compatibility.md",
-    "formats.md",
-    "contributing.md",
-    "testing.md",
-    "glossary.md",
-];
+const ABOUT_RELEASES: [&str; 7] =
+    ["upgrade.md", "releases.md", "compatibility.md", "formats.md", "contributing.md", "testing.md", "glossary.md"];
 
 fn pages(folder: &Path, into: &mut Vec<PathBuf>) {
     for entry in std::fs::read_dir(folder).unwrap() {
