@@ -6,7 +6,7 @@
 use super::pb;
 use bytes::Bytes;
 
-/// One call of `Lock` or `Campaign`, in a log entry. Needs feature level 5.
+/// One call of `Lock` or `Campaign`, in a log entry.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Candidacy {
     /// The lock or the election.
@@ -28,7 +28,7 @@ pub struct Candidacy {
 
 impl Candidacy {
     /// The `count` in the reply to `Enter` if the store knows that no call without a ticket has created the key. Otherwise the
-    /// `count` is 1, as it always is in release 0.5.
+    /// `count` is 1.
     pub const COUNT_IF_GUARDED: i64 = 2;
 
     /// Its key.

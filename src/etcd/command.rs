@@ -16,7 +16,7 @@ pub struct Command {
     /// What to do. `None` is no valid command.
     #[prost(oneof = "Action", tags = "1, 2, 3, 4, 5, 6, 7, 8, 10, 11, 12")]
     pub action: Option<Action>,
-    /// The store remembers the order of the changes, for their events. Needs feature level 4.
+    /// The store remembers the order of the changes, for their events.
     #[prost(bool, tag = "9")]
     pub keeps_order: bool,
 }
@@ -51,14 +51,14 @@ pub enum Action {
     /// Raises the revision to this one if it is lower, and then forgets all changes. With 0, it only opens the store.
     #[prost(int64, tag = "8")]
     Advance(i64),
-    /// Writes keys and leases as another etcd has them. Needs feature level 5.
+    /// Writes keys and leases as another etcd has them.
     #[prost(message, tag = "10")]
     Import(Import),
     /// Creates the key of a candidate if there is none. The reply is a range with that key, and its `more` says whether an older
-    /// candidate exists. Needs feature level 5.
+    /// candidate exists.
     #[prost(message, tag = "11")]
     Enter(Candidacy),
-    /// Deletes the key of a candidate, unless another call waits with it or may have won with it. Needs feature level 5.
+    /// Deletes the key of a candidate, unless another call waits with it or may have won with it.
     #[prost(message, tag = "12")]
     Leave(Candidacy),
 }

@@ -22,7 +22,7 @@ use prost::Message as _;
 
 /// The format that [`Command::encode`] writes.
 const COMMAND_FORMAT: u8 = 1;
-/// Flag: the rows and bytes of an [`UpkeepQuota`] follow the stamp. Needs feature level 8.
+/// Flag: the rows and bytes of an [`UpkeepQuota`] follow the stamp.
 const HAS_QUOTA: u8 = 1;
 
 /// The content of one Raft entry: writes that are applied in order, each with its own reply.
@@ -42,7 +42,7 @@ pub struct Entry {
     /// One for each write; 0 for a write without a session. If a client uses one sequence for two different writes,
     /// their fingerprints differ, and the second write is refused.
     pub(super) fingerprints: Vec<u64>,
-    /// `None` in the entries of older releases.
+    /// `None` in old logs, and in entries that only announce a commit.
     pub(super) quota: Option<UpkeepQuota>,
 }
 
@@ -69,35 +69,33 @@ pub enum Op {
         span: Span,
         /// Hashed layout: only rows whose token lies here. `None`: all.
         tokens: Option<Tokens>,
-        /// Whether the deletion takes a version, as all other writes do. Needs feature level 2.
+        /// Whether the deletion takes a version, as all other writes do. It is false only in old logs.
         versioned: bool,
     },
-    /// Keeps the rows that are overwritten or removed from now on. Replaces a hold with the same id. Needs feature
-    /// level 2.
+    /// Keeps the rows that are overwritten or removed from now on. Replaces a hold with the same id.
     Hold {
         /// Identifies the hold.
         id: u64,
         /// Which rows are kept.
         hold: Hold,
     },
-    /// Ends a hold. Needs feature level 2.
+    /// Ends a hold.
     Release {
         /// Its id.
         id: u64,
     },
     /// Raises the partition's time, so that all later writes get higher versions. Unlike a later stamp, it ends no rows.
-    /// Needs feature level 3.
     Close {
         /// The time.
         until: Version,
     },
-    /// Checks what a transaction has read, then writes all of its rows or none. From feature level 2 on.
+    /// Checks what a transaction has read, then writes all of its rows or none.
     Transaction(Box<Transaction>),
-    /// One step of a transaction over several partitions. Needs feature level 3.
+    /// One step of a transaction over several partitions.
     Step(Box<Step>),
-    /// Forgets committed transactions whose participants have all confirmed. Needs feature level 3.
+    /// Forgets committed transactions whose participants have all confirmed.
     Forget(Vec<TransactionId>),
-    /// A write of etcd's API. The first one makes the partition the store of that API. Needs feature level 3.
+    /// A write of etcd's API. The first one makes the partition the store of that API.
     Etcd(Box<meridian_etcd::Command>),
 }
 
@@ -134,19 +132,6 @@ impl Op {
                 Phase::Cancel { .. } | Phase::Decide(_) | Phase::Finish { .. } => &[],
             },
             Self::Transaction(transaction) => &transaction.items,
-        }
-    }
-
-    /// Whether the first release cannot read the operation.
-    #[must_use]
-    pub fn is_new(&self) -> bool {
-        let is_new = |item: &Item| item.action.lifetime().is_some() || matches!(item.condition, Condition::Ends(_));
-        match self {
-            Self::Single(item) => is_new(item),
-            Self::Batch(items) => items.iter().any(is_new),
-            Self::DeleteRange { versioned, .. } => *versioned,
-            Self::Transaction(_) | Self::Hold { .. } | Self::Release { .. } => true,
-            Self::Close { .. } | Self::Step(_) | Self::Forget(_) | Self::Etcd(_) => true,
         }
     }
 
@@ -211,16 +196,20 @@ const RANGE_HEAD_MAX: usize = 2 * VARINT_BYTES_MAX + 2 + 16;
 const HOLD_BYTES_MAX: usize = size_of::<u64>() + VARINT_BYTES_MAX;
 
 impl Command {
-    /// Encodes the command without a quota, as all releases can read it.
+    /// Encodes the command without a quota, as in old logs. A leader does that only for the empty command that announces a commit.
     #[must_use]
     pub fn encode(&self) -> Bytes {
-        self.encode_with(None)
+        self.to_bytes(None)
     }
 
-    /// Encodes the command. A quota needs feature level 8. The entry may remove `base`, and twice as much as it writes, so
+    /// Encodes the command with a quota. The entry may remove `base`, and twice as much as it writes, so
     /// that expiry keeps up with any rate of writes.
     #[must_use]
-    pub fn encode_with(&self, base: Option<UpkeepQuota>) -> Bytes {
+    pub fn encode_with(&self, base: UpkeepQuota) -> Bytes {
+        self.to_bytes(Some(base))
+    }
+
+    fn to_bytes(&self, base: Option<UpkeepQuota>) -> Bytes {
         let written_bytes = self.writes.iter().map(Write::bytes_max).sum::<usize>();
         let mut out = Vec::with_capacity(COMMAND_HEAD_MAX + written_bytes);
         out.extend_from_slice(&[COMMAND_FORMAT, if base.is_some() { HAS_QUOTA } else { 0 }]);
@@ -352,8 +341,7 @@ fn bytes_max_of(checks: &Checks, items: &[Item]) -> usize {
 /// tables store fingerprints and replicas must agree on them. So they must always be computed from the encoding of
 /// format 1, even if entries get a new format.
 ///
-/// A client may repeat the deletion of a range after the feature level was raised. The leader then proposes it with a
-/// version, and it must still be recognized. So both forms have the same fingerprint.
+/// Old logs have deletions of ranges without a version. Both forms have the same fingerprint, and stored sessions depend on that.
 #[must_use]
 pub fn fingerprint(op: &[u8]) -> u64 {
     let crc = match op {

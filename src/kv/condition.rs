@@ -22,7 +22,7 @@ pub enum Condition {
     /// its lease names what it has seen. So it does nothing if the row was written or renewed meanwhile.
     Ends(Expiry),
     /// As [`Self::Absent`], for a row that is restored into a store of etcd's API. The store's revision then rises only as far as
-    /// needed. Needs feature level 7.
+    /// needed.
     Lacking,
 }
 

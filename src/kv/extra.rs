@@ -1,7 +1,7 @@
 //! Replicated state that few partitions have. Snapshots contain it in sections of their own.
 //!
-//! A partition without any of it has no [`Extra`]: it pays for this with one pointer, and its snapshots have the format
-//! that older releases read.
+//! A partition without any of it has no [`Extra`]: it pays for this with one pointer, and its snapshots have none of
+//! these sections.
 
 use super::codec::{DecodeError, Reader, mix, put_bytes, put_u64, put_varint};
 use super::etcd::{Etcd, Orders};
@@ -24,8 +24,8 @@ pub(super) struct Extra {
     /// While there is a hold: version of the last change of a row, or the version at which the first hold began. A
     /// replica that starts from a snapshot knows no changes up to this version.
     pub(super) last_change: Version,
-    /// The changes that are remembered. Only in the encoded state of a partition that is merged into its neighbour below
-    /// feature level 3. Otherwise snapshots have them in frames of their own.
+    /// The changes that are remembered. Only old logs have them here, in the state of a partition that is merged into
+    /// its neighbour. Otherwise snapshots have them in frames of their own.
     pub(super) history: Option<Exported>,
     /// Set in the store of etcd's API. It keeps replaced rows without a hold, until they are compacted.
     pub(super) etcd: Option<Etcd>,
@@ -37,7 +37,7 @@ const HOLDS: u8 = 1;
 const HISTORY: u8 = 2;
 /// The tag of the section with the state of etcd's API.
 const ETCD: u8 = 3;
-/// The tag of the section with the order of etcd's events. Only commands of feature level 4 fill it.
+/// The tag of the section with the order of etcd's events. Only commands with `keeps_order` fill it.
 const ETCD_ORDERS: u8 = 4;
 
 /// The kind of a hold in its section. Others may follow.

@@ -16,8 +16,8 @@ pub struct WriteId {
     pub sequence: u64,
     /// The client has received the replies to all sequences below this and will not repeat them.
     pub acknowledged_below: u64,
-    /// The write is a part of a request. The other parts have the same sequence, and the answer to each is remembered. Parts
-    /// of the deletion of a range need feature level 3, and the items of a batch that is not atomic level 4.
+    /// The write is a part of a request. The other parts have the same sequence, and the answer to each is remembered. The
+    /// deletion of a range has parts, and so has a batch that is not atomic.
     pub is_part: bool,
 }
 
@@ -73,7 +73,7 @@ pub enum Action {
         /// The number to add.
         delta: i64,
     },
-    /// As `Increment`. A row that does not expire yet gets the lifetime. Needs feature level 5.
+    /// As `Increment`. A row that does not expire yet gets the lifetime.
     IncrementFor {
         /// The number to add.
         delta: i64,

@@ -46,8 +46,8 @@
 //!    partition owns the key, checks the condition, and executes the operation. A put ends in `Table::put`.
 //! 4. `apply` returns one [`Reply`] for each write. The leader sends them to the clients.
 //!
-//! Each applied write gets a *version*, except the deletion of a range below feature level 2 and the change of a row's
-//! lifetime. A version is at least the time at which the leader proposed the command, and higher than every version before.
+//! Each applied write gets a *version*, except the change of a row's lifetime and, in old logs, the deletion of a
+//! range. A version is at least the time at which the leader proposed the command, and higher than every version before.
 //!
 //! # How a snapshot is taken while writes go on
 //!

@@ -20,11 +20,11 @@
 //! | format | written for |
 //! |---|---|
 //! | 1 | no longer written: it has neither epoch nor seal |
-//! | 2 | partitions whose state the first release can read |
+//! | 2 | partitions with none of the state below |
 //! | 3 | partitions with rows that end by themselves or [`Extra`] state. That is in a frame of its own behind the header |
-//! | 4 | partitions whose changes are remembered for watchers, from feature level 3 on. The changes are in frames of their own, and so are the [`Horizons`] |
+//! | 4 | partitions whose changes are remembered for watchers. The changes are in frames of their own, and so are the [`Horizons`] |
 //! | 5 | partitions with [`Records`] of transactions over several partitions, each in a frame of its own |
-//! | 6 | partitions whose sessions have answers to the items of a batch that is not atomic, from feature level 4 on |
+//! | 6 | partitions whose sessions have answers to the items of a batch that is not atomic |
 //!
 //! Each checksum depends on all frames before it. So [`Restore`] notices if a frame was changed, lost, repeated or
 //! moved. It takes the bytes in pieces of any length.
@@ -46,7 +46,7 @@ use std::ops::Bound::{Excluded, Unbounded};
 
 /// First bytes of the header's body, after its kind.
 const MAGIC: &[u8] = b"MERIDIAN-KV";
-/// The format of a state that the first release can hold. Format 1 has neither epoch nor seal.
+/// The format of a state that needs none of the later formats. Format 1 has neither epoch nor seal.
 const SNAPSHOT_FORMAT: u8 = 2;
 /// The format of a state with rows that end by themselves, or with extra state.
 const SNAPSHOT_FORMAT_EXTRA: u8 = 3;

@@ -40,7 +40,7 @@ impl State {
         // digest that is stored in them.
         let changes = self.bounds.epoch() - 1;
         let common = mix(of_rows ^ mix(self.last_version ^ mix(self.sessions.digest() ^ changes)));
-        // Without extra state the digest is that of the first release.
+        // Stored snapshots without extra state have the digest `common`.
         let digest = self.extra.as_ref().map_or(common, |extra| mix(common ^ extra.digest()));
         digest ^ self.records.digest()
     }

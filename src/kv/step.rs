@@ -91,7 +91,7 @@ pub struct Prepare {
     pub items: Vec<Item>,
     /// In part 0: what the anchor must know to end the transaction without the coordinator.
     pub outline: Option<Outline>,
-    /// In part 0, if it commits last: the votes of all other parts. Needs feature level 8.
+    /// In part 0, if it commits last: the votes of all other parts.
     pub(super) others: Vec<PreparedPart>,
 }
 
@@ -157,7 +157,7 @@ const PREPARE: u8 = 1;
 const CANCEL: u8 = 2;
 const DECIDE: u8 = 3;
 const FINISH: u8 = 4;
-/// A `Prepare`, followed by the votes of the other parts. Needs feature level 8.
+/// A `Prepare`, followed by the votes of the other parts.
 const PREPARE_LAST: u8 = 5;
 
 /// Most bytes of the numbers and flags in a step, and in one part of an outline.

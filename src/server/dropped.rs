@@ -3,7 +3,6 @@
 use super::{access::Sender, effect::check_name_is_free, topology::keyspace_to_pb};
 use meridian_base::{
     error::{Error, ErrorKind},
-    feature::Level,
     key::KeyspaceId,
 };
 use meridian_node::{Node, map_where};
@@ -25,14 +24,13 @@ pub(super) async fn drop(
     deadline: Instant,
 ) -> Result<v1::DropKeyspaceReply, Error> {
     let v1::DropKeyspaceRequest { name, now } = request;
-    let keeps = !now && node.feature_level().is_at_least(Level::THIRD);
     node.wait_for_clock_check(deadline).await;
     Box::pin(meridian_service::etcd::retire_store(node, &name, deadline)).await?;
     // The clock of the node does not go back, so this also tells two commands apart.
-    let kept_until_ms = if keeps { node.now_ms() + DROPPED_KEPT_MS } else { 0 };
-    let mut commands = vec![match keeps {
-        true => Command::DropAndKeep(Dropped { name: name.clone(), kept_until_ms }),
-        false => Command::DropKeyspace { name: name.clone() },
+    let kept_until_ms = if now { 0 } else { node.now_ms() + DROPPED_KEPT_MS };
+    let mut commands = vec![match now {
+        true => Command::DropKeyspace { name: name.clone() },
+        false => Command::DropAndKeep(Dropped { name: name.clone(), kept_until_ms }),
     }];
     commands.extend(named(&node.routing().map(), &name).into_iter().filter(|_| now).map(Command::PurgeKeyspace));
     let mut dropped = false;
@@ -64,7 +62,6 @@ pub(super) async fn restore(
     new_name: &str,
     deadline: Instant,
 ) -> Result<v1::RestoreKeyspaceReply, Error> {
-    node.feature_level().require(Level::THIRD, "restoring a keyspace")?;
     let gone = || {
         let message = format!(
             "there is no dropped keyspace {name:?}: its rows are deleted after a day, with --now or --dropped, or when a node needs their room"

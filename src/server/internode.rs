@@ -102,8 +102,7 @@ async fn call_back(process: &Process, node: &Node, request: &pb::JoinRequest) ->
     }
     meridian_placement::limits::check_address(address)?;
     let cause = match process.identify_within(address, CALL_BACK_MAX).await {
-        // The first release does not tell its UUID.
-        Ok(there) if there.uuid == *uuid || there.uuid.is_empty() => return Ok(()),
+        Ok(there) if there.uuid == *uuid => return Ok(()),
         Ok(there) => match member_there(&there.uuid).filter(|owner| owner.standing.is_present()) {
             Some(owner) => {
                 let message =

@@ -1,7 +1,7 @@
 //! Quotas: what a request counts for, and the methods `SetQuota` and `ListQuotas`. [`meridian_node::Quotas`] counts.
 
 use super::{access::Sender, effect::everywhere, topology::find_keyspace};
-use meridian_base::{error::Error, feature::Level};
+use meridian_base::error::Error;
 use meridian_node::{Demand, Node, QuotaUse, map_where};
 use meridian_placement::{
     Command,
@@ -54,7 +54,6 @@ pub(super) async fn set(
     request: v1::SetQuotaRequest,
     deadline: Instant,
 ) -> Result<v1::SetQuotaReply, Error> {
-    node.feature_level().require(Level::THIRD, "a quota")?;
     let v1::SetQuotaRequest { keyspace, user, bytes_max, rows_max, requests_per_s_max } = request;
     if keyspace.is_empty() == user.is_empty() {
         return Err(Error::field("keyspace", "name either a keyspace or a user"));

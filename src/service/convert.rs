@@ -186,7 +186,7 @@ impl<'a> Rules<'a> {
             Op::Write(batch) => self.batch(batch.items),
             Op::DeleteRange(delete) => self
                 .span_with_prefix(delete.range.as_ref(), &delete.prefix)
-                .map(|span| kv::Op::DeleteRange { span, tokens, versioned: false }),
+                .map(|span| kv::Op::DeleteRange { span, tokens, versioned: true }),
             // Reads are executed by `Call::gets` and `Call::other`.
             Op::Get(_)
             | Op::BatchGet(_)

@@ -19,7 +19,6 @@ use bytes::Bytes;
 use futures_util::{FutureExt as _, future::BoxFuture};
 use meridian_base::{
     error::{Error, ErrorKind, Outcome},
-    feature::Level,
     key::{NodeId, PartitionId},
     plant::{Bug, planted},
 };
@@ -82,7 +81,7 @@ impl Caller for Forwarder {
         if let Some(partition) = request.pinged() {
             return self.answer_ping(to, partition);
         }
-        match request.route.filter(|_| self.may_collect(to, request.op)) {
+        match request.route.filter(|_| self.may_collect(request.op)) {
             Some(route) => self.collect(to, route, request.op, deadline).wait().await,
             // Boxed here once. Otherwise each future that waits for this would hold its state, and move it for every call.
             None => with_timer(Box::pin(self.send_alone(to, request.to_request(deadline), deadline))).boxed().await,
@@ -90,7 +89,7 @@ impl Caller for Forwarder {
     }
 
     fn send_bundle(&self, to: NodeId, route: v1::Route, writes: &[Op], deadline: Instant) -> Option<Vec<Awaited<'_>>> {
-        let may_collect = writes.iter().all(|write| self.may_collect(to, write));
+        let may_collect = writes.iter().all(|write| self.may_collect(write));
         may_collect
             .then(|| writes.iter().map(|write| self.collect(to, route, write, deadline).wait().boxed()).collect())
     }
@@ -167,14 +166,11 @@ impl Forwarder {
     }
 
     /// Whether a request can share a bundle with others. The spans of a traced one need its own task.
-    fn may_collect(&self, to: NodeId, op: &Op) -> bool {
-        let node = &self.executor.node;
-        let level = if op.key().is_some() { Level::FOURTH } else { Level::SIXTH };
+    fn may_collect(&self, op: &Op) -> bool {
         // Without room, a small answer would wait behind a large one.
-        let may_go_there =
-            node.response_budget().has_room() && (to == node.id() || node.feature_level().is_at_least(level));
+        let has_room = self.executor.node.response_budget().has_room();
         let has_own_token = op.options().is_some_and(|options| !options.session_token.is_empty());
-        may_go_there && is_short(op) && !has_own_token && !Span::is_traced()
+        has_room && is_short(op) && !has_own_token && !Span::is_traced()
     }
 
     fn collect(&self, to: NodeId, route: v1::Route, op: &Op, deadline: Instant) -> collector::Answer<op::Reply> {

@@ -6,7 +6,6 @@
 
 use meridian_base::{
     error::{Error, ErrorKind},
-    feature::Level,
     invariant,
     key::{PartitionId, Version},
     plant::{Bug, planted},
@@ -261,11 +260,7 @@ fn halfway_to(deadline: Instant) -> Instant {
 
 /// Waits until the replica has all writes up to a time.
 async fn wait_for_time(node: &Node, partition: &Partition, at: Version, deadline: Instant) -> Result<(), Error> {
-    let closed = async {
-        node.feature_level().require(Level::THIRD, "reading at a time")?;
-        close_time(node, partition, at, deadline).await
-    };
-    closed.await.map_err(|error| as_error_of_read(node, partition, error))
+    close_time(node, partition, at, deadline).await.map_err(|error| as_error_of_read(node, partition, error))
 }
 
 /// The error of a log entry that a read has needed. The client has only read, whatever became of the entry.

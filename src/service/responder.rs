@@ -135,7 +135,7 @@ impl Responder {
     /// Grants, renews or revokes a lease for a user.
     ///
     /// # Errors
-    /// `VERSION_MISMATCH`, `INVALID_FIELD`, `PERMISSION_DENIED`, and those of any write.
+    /// `INVALID_FIELD`, `PERMISSION_DENIED`, and those of any write.
     #[inline(never)]
     pub fn lease<'f>(
         &'f self,

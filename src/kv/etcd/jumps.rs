@@ -5,7 +5,7 @@
 
 use super::value::ETCD_REVISION_MAX;
 
-/// The jump of a recovered partition, and of rows that are restored below feature level 7. Part of the format.
+/// The jump of a recovered partition, and of rows that old logs restore with the condition `Absent`. Part of the format.
 pub(crate) const REVISION_JUMP: i64 = 1_000_000_000;
 
 /// Clients in Lua round revisions from this one on.

@@ -54,7 +54,7 @@ use bytes::Bytes;
 use meridian_base::key::{Layout, Span, Version};
 use meridian_base::plant::{Bug, planted};
 
-/// Most bytes of the history that goes with a partition into the one that it is merged into, below feature level 3.
+/// Most bytes of the history in the result of [`Store::export`].
 const EXPORTED_HISTORY_BYTES_MAX: u64 = 1 << 20;
 
 /// The settings of a new partition. They are equal on all of its replicas, and become part of the replicated state.
@@ -197,7 +197,7 @@ impl Store {
     }
 
     /// As [`Store::freeze`]. The snapshot also has the changes that are remembered for watchers, so that they can continue
-    /// after a restart. Needs feature level 3.
+    /// after a restart.
     pub fn freeze_with_history(&mut self) {
         self.snapshot = Some(RunningSnapshot::begin(&mut self.state, true));
     }
@@ -235,8 +235,8 @@ impl Store {
         self.state.table.undo_bytes() >= BYTES_MIN.max(self.bytes() / PART)
     }
 
-    /// A snapshot of the current state in one piece, for [`Change::Absorb`](super::Change::Absorb). Copies all rows, so
-    /// the partition should be small.
+    /// A snapshot of the current state in one piece, as old logs have it in [`Change::Absorb`](super::Change::Absorb).
+    /// Tests use it to check that such entries are still read.
     #[must_use]
     pub fn export(&self) -> Bytes {
         let mut copy = self.state.copy();
@@ -248,7 +248,8 @@ impl Store {
         copy.rest_of_snapshot()
     }
 
-    /// The same, with up to this many bytes of the changes that are remembered for watchers. Needs feature level 3.
+    /// A snapshot of the current state in one piece, for [`Change::Absorb`](super::Change::Absorb), with up to this many bytes
+    /// of the changes that are remembered for watchers. Copies all rows, so the partition should be small.
     #[must_use]
     pub fn export_with_history(&self, history_bytes_max: u64) -> Bytes {
         let mut copy = self.state.copy();

@@ -74,7 +74,7 @@ pub struct Change<'a> {
     pub before: Option<RowRef<'a>>,
 }
 
-/// The newest changes of a partition, for the neighbour that it is merged into, as releases before feature level 3 know it.
+/// The newest changes of a partition, for the neighbour that it is merged into, in the form that old logs have.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Exported {
     /// Changes up to this version are missing.
@@ -380,7 +380,7 @@ impl History {
         newest
     }
 
-    /// The same, as releases before feature level 3 know it.
+    /// The same, in the form that old logs have.
     pub(crate) fn export(&self, bytes_max: u64) -> Exported {
         let newest = self.newest(bytes_max);
         let horizon = newest.horizon(&[], None);

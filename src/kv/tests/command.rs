@@ -59,7 +59,6 @@ fn golden_bytes_of_rows_that_end() {
     ];
     let writes = items.map(|item| Write { session: None, op: Op::Single(item) }).to_vec();
     let command = Command { stamp: 1, writes };
-    assert!(command.writes.iter().all(|write| write.op.is_new()));
     assert_eq!(hex(&command.encode()), GOLDEN_2);
     assert_eq!(Entry::decode(&command.encode()).unwrap().command, command);
 }
@@ -68,7 +67,7 @@ const GOLDEN_2: &str = "\
     01000100000000000000030001010004016b0176ac0207000000000000000001040504016b09000000000000000700000000\
     000000ac0200000000000000000001020500016b09000000000000000700000000000000";
 
-/// Operations that need feature level 2.
+/// The operations that feature level 2 has added.
 fn one_of_each_at_level_2() -> Command {
     let write = |op| Write { session: None, op };
     let tokens = Some(meridian_base::key::Tokens { first: 1, last: 2 });
@@ -94,7 +93,7 @@ const GOLDEN_LEVEL_2: &str = "\
     010008070605040302010300050161010162010100000000000000020000000000000000060700000000000000e0a7120007\
     0700000000000000";
 
-/// A part of a deletion, which needs feature level 3.
+/// A part of a deletion.
 #[test]
 fn golden_bytes_of_a_part() {
     let command = one_of_each();
@@ -210,7 +209,7 @@ proptest! {
 
     #[test]
     fn different_operations_have_different_fingerprints(a in any_op(), b in any_op()) {
-        // A deletion of a range that is repeated after the feature level was raised is the same operation.
+        // A deletion of a range is the same operation with and without a version.
         let repeated = |op| match op {
             Op::DeleteRange { span, tokens, .. } => Op::DeleteRange { span, tokens, versioned: true },
             op => op,
@@ -222,7 +221,7 @@ proptest! {
 
 #[test]
 fn a_quota_has_these_bytes() {
-    let bytes = Command { stamp: 1, writes: Vec::new() }.encode_with(Some(UpkeepQuota::STEP));
+    let bytes = Command { stamp: 1, writes: Vec::new() }.encode_with(UpkeepQuota::STEP);
     assert_eq!(meridian_base::key::hex(&bytes), "01010100000000000000800480802000");
     assert_eq!(Entry::decode(&bytes).unwrap().quota, Some(UpkeepQuota { rows: 512, bytes: 512 << 10 }));
 }

@@ -223,7 +223,7 @@ impl Partition {
     /// An entry without writes, which removes one quota of the rows that have expired. Call it only if [`Self::may_stamp`].
     pub(super) fn empty_entry(&self) -> Bytes {
         let command = kv::Command { stamp: self.context.time.stamp(), writes: Vec::new() };
-        command.encode_with(Some(kv::UpkeepQuota::STEP))
+        command.encode_with(kv::UpkeepQuota::STEP)
     }
 
     /// Says whether empty entries work off a backlog of expired rows. Entries with writes then remove only their own share.

@@ -314,7 +314,7 @@ impl WriteQueue {
             let is_expiring = self.is_expiring.load(Ordering::Relaxed);
             let quota = if is_expiring { kv::UpkeepQuota::NONE } else { kv::UpkeepQuota::STEP };
             let queue = Arc::downgrade(self);
-            self.group.propose(command.encode_with(Some(quota)), move |result| {
+            self.group.propose(command.encode_with(quota), move |result| {
                 if let Some(queue) = queue.upgrade() {
                     queue.end(number, &command.writes, result);
                 }

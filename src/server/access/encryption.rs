@@ -117,7 +117,7 @@ impl Process {
             return Ok((status.has_certificate, None));
         }
         let named = InternodeClient::new(self.channel(address).await?).plain_clients(PlainClientsRequest {}).await;
-        // Release 0.2 does not name them.
+        // The addresses are only a help. If the call fails, the clients must be reported all the same.
         let addresses = named.map(|reply| reply.into_inner().addresses).unwrap_or_default();
         Ok((status.has_certificate, Some(addresses)))
     }

@@ -1,14 +1,12 @@
 //! The methods that change the settings of a keyspace: `Admin.AlterKeyspace` for its history, `Admin.SetReplicas`, and
 //! `Admin.SetLeaderZones`.
-//!
-//! Replicas and zones have methods of their own, because an older node would ignore a new field of `AlterKeyspace`.
 
 use crate::{
     Process,
     topology::{find_keyspace, keyspace_to_pb},
 };
+use meridian_base::error::Error;
 use meridian_base::words::counted;
-use meridian_base::{error::Error, feature::Level};
 use meridian_node::{self as node, Node, map_where};
 use meridian_placement::{
     Command, Keyspace, Map, Reply,
@@ -35,7 +33,6 @@ pub(crate) async fn alter(
     if history_ms > HISTORY_MS_MAX {
         return Err(Error::field("history_ms", "the longest history is one day: make backups to go further back"));
     }
-    node.feature_level().require(Level::THIRD, "the history of a keyspace")?;
     let (_, keyspace) = find_keyspace(node, &name).await?;
     node.driver().execute(&Command::SetHistory { keyspace: keyspace.id, history_ms }, deadline).await?;
     let until = deadline.min(Instant::now() + IN_EFFECT_MAX);
@@ -56,7 +53,6 @@ pub(crate) async fn set_replicas(
     replicas: u32,
     deadline: Instant,
 ) -> Result<v1::SetReplicasReply, Error> {
-    node.feature_level().require(Level::FOURTH, "changing the replicas of a keyspace")?;
     let (_, before) = find_keyspace(node, name).await?;
     let reply = node.driver().execute(&Command::SetReplicas { keyspace: before.id, replicas }, deadline).await?;
     if let Reply::KeyspaceDropped { .. } = reply {
@@ -69,19 +65,14 @@ pub(crate) async fn set_replicas(
     Ok(v1::SetReplicasReply { keyspace: Some(keyspace_to_pb(&Keyspace { replicas, ..before }, &map)), warnings })
 }
 
-/// Refuses zones that must not get into the log of the placement driver. The driver checks that they have nodes.
-pub(super) fn check_leader_zones(node: &Node, zones: &[String]) -> Result<(), Error> {
-    node.feature_level().require(Level::FIFTH, "choosing the zones of leaders")?;
-    Ok(leader_zones::check_list(zones)?)
-}
-
 pub(crate) async fn set_leader_zones(
     node: &Node,
     name: &str,
     zones: &[String],
     deadline: Instant,
 ) -> Result<v1::SetLeaderZonesReply, Error> {
-    check_leader_zones(node, zones)?;
+    // A malformed list must not get into the log of the placement driver. The driver checks that the zones have nodes.
+    leader_zones::check_list(zones)?;
     let (_, keyspace) = find_keyspace(node, name).await?;
     let id = keyspace.id;
     let command = Command::SetLeaderZones { keyspace: id, zones: zones.to_vec() };

@@ -4,10 +4,7 @@
 
 use crate::{access::Sender, effect::everywhere};
 use chrono::{DateTime, SecondsFormat};
-use meridian_base::{
-    error::{Error, ErrorKind},
-    feature::Level,
-};
+use meridian_base::error::{Error, ErrorKind};
 use meridian_node::{Node, map_where};
 use meridian_placement::{
     Command, Map, Reply,
@@ -54,7 +51,6 @@ pub(super) async fn report(
         let message = "only a user who may read every keyspace can report backups to the cluster";
         return Err(Error::new(ErrorKind::PermissionDenied, message));
     }
-    node.feature_level().require(Level::FIFTH, "a report of backups")?;
     check_word("target", &request.target)?;
     if request.target.is_empty() && !request.ends_schedules {
         return Err(Error::field("target", "is empty"));
@@ -93,8 +89,7 @@ pub(crate) fn newest_target<'a>(map: &'a Map, sender: &Sender) -> Option<&'a str
 /// The newest whole moment, for people.
 pub(super) fn newest_text(map: &Map, sender: &Sender, now_ms: u64) -> String {
     let Some((_, ms)) = map.policies().newest_backup() else {
-        let is_told = map.feature_level() >= Level::FIFTH;
-        return if is_told { "none is known" } else { "not known below feature level 5" }.to_owned();
+        return "none is known".to_owned();
     };
     let place = newest_target(map, sender).map_or_else(String::new, |target| format!(", in {target}"));
     format!("{} ({} ago){place}", utc_text(ms), duration_text(now_ms.saturating_sub(ms)))

@@ -4,7 +4,6 @@ use super::alter::zone_warnings;
 use crate::{effect::check_name_is_free, topology::keyspace_to_pb};
 use meridian_base::{
     error::{Error, ErrorKind},
-    feature::Level,
     key::{KeyKind, KeyspaceId, Layout},
 };
 use meridian_node::Node;
@@ -70,7 +69,7 @@ fn command_of(mut request: v1::CreateKeyspaceRequest, node: &Node) -> Result<Com
     if zones.is_empty() {
         return Ok(Command::CreateKeyspace(create));
     }
-    super::alter::check_leader_zones(node, &zones)?;
+    placement::leader_zones::check_list(&zones)?;
     Ok(Command::CreateWithLeaderZones { create, zones })
 }
 
@@ -100,11 +99,7 @@ fn create_of(request: v1::CreateKeyspaceRequest, node: &Node) -> Result<CreateKe
     };
     // Internal keyspaces are not created by users.
     placement::limits::check_name(&request.name)?;
-    if placement::etcd_store_name(&request.name).is_some() {
-        node.feature_level().require(Level::FOURTH, "a named store of etcd's API")?;
-    }
     let avoid = if request.name == placement::ETCD_KEYSPACE {
-        node.feature_level().require(Level::THIRD, "etcd's API")?;
         node.avoided_by_etcd(request.replicas)
     } else {
         node.unreachable_nodes()

@@ -26,7 +26,7 @@ pub(super) fn findings(users: &Users, unknown_names: &BTreeSet<String>, sender: 
         Kind::EtcdRolesCross,
         "roles of etcd's API give rights across stores",
         shared.filter_map(|(id, role)| crossing(id, role, outsiders.get(id).copied())).collect(),
-        "At feature level 5, run `etcdctl user revoke-role` for the users of such a role and `etcdctl role delete` at each of its \
+        "Run `etcdctl user revoke-role` for the users of such a role and `etcdctl role delete` at each of its \
          stores. Then add and grant it again at each store that needs it",
     );
     let suspects = users.accounts().filter(|account| has_stray_root(&account.user));

@@ -11,7 +11,7 @@ use crate::{
     access::Sender,
     effect::{Ending, everywhere},
 };
-use meridian_base::{error::Error, feature::Level};
+use meridian_base::error::Error;
 use meridian_etcd::{Import, Imported, LeaseRange, pb};
 use meridian_node::{Demand, Node, map_where};
 use meridian_placement::{
@@ -53,7 +53,6 @@ impl AdminService {
             limits::check_store(&keyspace)?;
             let responder = &self.0.running()?.responder;
             let node = responder.node();
-            node.feature_level().require(Level::FIFTH, "the import of an etcd")?;
             let stores = responder.etcd();
             let step = Step { node, stores, name: &keyspace, cluster_id: source_cluster_id, deadline };
             match (begins, batch, ends) {

@@ -11,7 +11,6 @@ use super::{
 use crate::{access::Sender, process::finished::PastChanges};
 use meridian_base::{
     error::{Error, ErrorKind},
-    feature::Level,
     key::{NodeId, PartitionId, Span, printable},
 };
 use meridian_node::{Node, RecoverySource, SourcedPart, Survey, recover_partition, survey_partition};
@@ -43,7 +42,7 @@ pub(crate) async fn partition(
         let survey = survey_partition(node, id, from).await?;
         let (restore_commands, mark) = way_back(node, sender, &survey);
         if request.accept_data_loss {
-            if let Some(mark) = mark.filter(|_| node.feature_level().is_at_least(Level::FIFTH)) {
+            if let Some(mark) = mark {
                 change_policies(node, &Command::MarkKeyspace(mark), deadline).await?;
             }
             recover_partition(node, &survey, deadline).await?;
@@ -53,7 +52,7 @@ pub(crate) async fn partition(
             survivor: survey.choice.node().0,
             begins_empty: matches!(survey.choice, RecoverySource::Empty(_)),
             replicas: replicas(&survey),
-            losses: losses(&survey, node.feature_level().get()),
+            losses: losses(&survey),
             restore_commands,
         })
     };
@@ -172,7 +171,7 @@ fn replicas(survey: &Survey) -> Vec<v1::SurveyedReplica> {
 }
 
 /// Describes what a recovery loses or may lose, with a line for each loss.
-fn losses(survey: &Survey, level: Level) -> Vec<String> {
+fn losses(survey: &Survey) -> Vec<String> {
     let mut losses = losses_of_choice(survey);
     for SourcedPart { span, node } in &survey.split_off {
         losses.push(format!(
@@ -184,14 +183,6 @@ fn losses(survey: &Survey, level: Level) -> Vec<String> {
 
     let gaps = survey.gaps.iter().filter(|gap| **gap != survey.partition.span);
     losses.extend(gaps.map(|gap| format!("ALL rows {} are lost, because no node in contact has them", shown(gap))));
-
-    let is_current =
-        matches!(survey.choice, RecoverySource::Survivor(chosen) if chosen.held.has_last_change(&survey.partition));
-    if level < Level::OLD_COPIES && !is_current {
-        let advice = "another node may have an old copy of these rows, which this cluster cannot use before its upgrade has \
-                      ended; to save it, stop that node and run `meridian backup create --data` first";
-        losses.push(advice.to_owned());
-    }
     losses
 }
 

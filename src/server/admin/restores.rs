@@ -4,7 +4,7 @@
 
 use super::backups::{change_policies, check_word, newest_target, reads_everything, utc_text};
 use crate::access::Sender;
-use meridian_base::{error::Error, feature::Level, key::KeyKind};
+use meridian_base::{error::Error, key::KeyKind};
 use meridian_node::Node;
 use meridian_placement::{
     Command, Keyspace, Map,
@@ -41,7 +41,6 @@ pub(super) async fn report(
     request: v1::ReportRestoreRequest,
     deadline: Instant,
 ) -> Result<v1::ReportRestoreReply, Error> {
-    node.feature_level().require(Level::FIFTH, "knowing which keyspaces lack rows")?;
     let part = part_of(request.part.unwrap_or_default())?;
     let marking = match (request.begins, request.ended, request.accepts_loss) {
         (Some(v1::RestoreBegin { target, backup, version, keyspace, is_usable }), None, false) => {

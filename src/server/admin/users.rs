@@ -5,10 +5,7 @@
 
 use crate::{Process, effect::everywhere};
 use futures_util::future::join_all;
-use meridian_base::{
-    error::{Error, ErrorKind, Outcome},
-    feature::Level,
-};
+use meridian_base::error::{Error, ErrorKind, Outcome};
 use meridian_node::{Node, map_where};
 use meridian_placement::{
     Command, Map, Reply,
@@ -53,15 +50,8 @@ pub(crate) async fn set(
 ) -> Result<v1::SetUserReply, Error> {
     let running = process.running()?;
     let node = running.responder.node();
-    node.feature_level().require(Level::SECOND, "a user")?;
     keep_root_at_its_store(node, &mut change).await?;
     let SetUser { name, user, was, .. } = change.clone();
-    if user.as_ref().is_some_and(|user| user.common_names.is_some()) {
-        node.feature_level().require(Level::FIFTH, "a common name")?;
-    }
-    if user.as_ref().is_some_and(|user| user.etcd.is_some()) {
-        node.feature_level().require(Level::FOURTH, "a user with a store or roles")?;
-    }
     if name == ANONYMOUS && !user.as_ref().is_some_and(User::may_everything) {
         may_close(process, node, anyway).await.map_err(|error| error.outcome(Outcome::NotApplied))?;
     }
@@ -89,9 +79,6 @@ async fn keep_root_at_its_store(node: &Node, change: &mut SetUser) -> Result<(),
     {
         leave_root_at(before.etcd_store(), &mut etcd.roles);
     }
-    if user.roles().iter().any(|id| id != ROOT_ROLE && map.users().root_of(user, id).is_some()) {
-        node.feature_level().require(Level::FIFTH, "the role root at another store than the user's own")?;
-    }
     Ok(())
 }
 
@@ -100,10 +87,6 @@ pub(crate) async fn set_role(process: &Process, change: SetRole, deadline: Insta
     let running = process.running()?;
     let node = running.responder.node();
     let SetRole { name, role, was } = change.clone();
-    node.feature_level().require(Level::FOURTH, "a role")?;
-    if role.as_ref().is_some_and(|role| !role.keyspace.is_empty()) {
-        node.feature_level().require(Level::FIFTH, "a role of one store")?;
-    }
     let is_in = |map: &Map| {
         let now = map.users().roles().get(&name);
         now.is_some_and(|now| now.version > was) || now.map(Role::content) == role.as_ref().map(Role::content)

@@ -40,13 +40,13 @@ pub(super) struct NodeFigures {
     /// How many writes took how long, see `read_stats`.
     #[prost(uint64, repeated, tag = "7")]
     pub(super) write_times: Vec<u64>,
-    /// Left out by nodes before 0.4.
+    /// The requests of clients since the last report.
     #[prost(message, optional, tag = "8")]
     pub(super) requests: Option<RequestFigures>,
-    /// The address of its HTTP port. Left out by nodes before 0.5.
+    /// The address of its HTTP port.
     #[prost(string, tag = "9")]
     pub(super) http: String,
-    /// Left out by nodes before 0.6.
+    /// What its memory is used for.
     #[prost(message, optional, tag = "10")]
     pub(super) memory: Option<meridian_node::MemoryUse>,
 }

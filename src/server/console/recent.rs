@@ -6,10 +6,7 @@
 
 use super::{
     heat::{Band, Heat},
-    messages::{
-        ChangeMessage, DecisionMessage, HistoryQuery, HistoryReply, NodeFigures, NodeReport, PartitionFigures,
-        RequestFigures,
-    },
+    messages::{ChangeMessage, DecisionMessage, HistoryQuery, HistoryReply, NodeFigures, NodeReport, PartitionFigures},
     node_events::NodeEvents,
     traffic::Traffic,
 };
@@ -17,7 +14,6 @@ use bytes::Bytes;
 use meridian_base::key::{DRIVER, KeyspaceId, NodeId, PartitionId};
 use meridian_client::routing::Leaders;
 use meridian_placement::Map;
-use meridian_service::request_counts::Counts;
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
     sync::Arc,
@@ -93,8 +89,7 @@ pub(super) struct History {
 impl History {
     /// Takes the report of a node.
     pub(super) fn receive(&mut self, from: NodeId, report: NodeReport, map: &Map, now_ms: u64) {
-        if let Some(mut figures) = report.node {
-            figures.requests.get_or_insert_with(|| requests_of_old_node(&report.partitions, map));
+        if let Some(figures) = report.node {
             self.traffic.add(&figures);
             self.nodes.insert(from, (now_ms, figures));
         }
@@ -235,16 +230,6 @@ impl History {
     }
 }
 
-/// A node before 0.4 does not count the requests of clients. The load of its partitions comes closest.
-fn requests_of_old_node(partitions: &[PartitionFigures], map: &Map) -> RequestFigures {
-    let mut keyspaces = BTreeMap::<u64, Counts>::new();
-    for PartitionFigures { partition, reads, writes, .. } in partitions.iter().copied() {
-        let Some(partition) = map.partition(PartitionId(partition)) else { continue };
-        keyspaces.entry(partition.keyspace.0).or_default().add(Counts { reads, writes, ..Counts::default() });
-    }
-    RequestFigures { keyspaces, failures: BTreeMap::new() }
-}
-
 fn change(
     wall_ms: u64,
     kind: &str,
@@ -303,16 +288,6 @@ mod tests {
         }
         copy.merge(member.answer(copy.query(), 10_000), 10_000);
         assert_eq!(copy.latest(10_000).map(|(id, _)| id).collect::<Vec<_>>(), [NodeId(2)]);
-    }
-
-    #[test]
-    fn the_requests_to_an_older_node_are_those_to_its_partitions() {
-        let partitions = vec![PartitionFigures { partition: 1, reads: 3, writes: 4, ..Default::default() }];
-        let report = NodeReport { node: Some(NodeFigures::default()), partitions, decisions: Vec::new() };
-        let mut history = History::default();
-        history.receive(NodeId(1), report, &map(1, &[(1, "", 1)]), 1);
-        let requests = history.nodes[&NodeId(1)].1.requests.clone().unwrap();
-        assert_eq!(requests.keyspaces[&1], Counts { reads: 3, writes: 4, ..Counts::default() });
     }
 
     #[test]

@@ -6,9 +6,6 @@
 //! | any other | a member of the driver, which it asks every two seconds while a page is open |
 //!
 //! A lost report does no harm: the next one has the latest figures, and the heat map lacks two seconds of one node.
-//!
-//! Nodes of the first release do not know these messages. In a cluster of its feature level, a node reports only to
-//! itself.
 
 use super::{
     super::Process,
@@ -20,10 +17,7 @@ use super::{
     recent::{History, REPORT_EVERY},
 };
 use bytes::Bytes;
-use meridian_base::{
-    feature::Level,
-    key::{DRIVER, NodeId, PartitionId},
-};
+use meridian_base::key::{DRIVER, NodeId, PartitionId};
 use meridian_env as env;
 use meridian_node::{Node, ReplicaFigures, decisions_since, diagnose};
 use meridian_placement::decisions::DecisionRecord;
@@ -120,8 +114,7 @@ async fn run(process: Arc<Process>, http: SocketAddr, history: Arc<Mutex<History
         let made = decisions_since(node, last_ms.saturating_sub(DECISIONS_AGAIN_MS));
         let decisions: Vec<DecisionMessage> = made.into_iter().map(|one| decision(node, one)).collect();
         (last, last_ms) = (now, now_ms);
-        let is_new = node.feature_level().is_at_least(Level::SECOND);
-        let receivers = if is_new { members(node) } else { vec![node.id()] };
+        let receivers = members(node);
         let partitions: Vec<PartitionFigures> = node.take_figures().into_iter().map(partition).collect();
         let mut decisions = Some(decisions);
         let mut chunks = partitions.chunks(PARTITIONS_PER_REPORT_MAX);
@@ -135,7 +128,7 @@ async fn run(process: Arc<Process>, http: SocketAddr, history: Arc<Mutex<History
         }
         let nodes = sightings(node);
         history.lock().node_events.follow(nodes, now_ms);
-        if node.driver_group().is_some() || !is_new {
+        if node.driver_group().is_some() {
             let changes = node.routing().changes();
             let (map, is_outage) = (node.routing().map(), is_outage(node));
             let mut history = history.lock();

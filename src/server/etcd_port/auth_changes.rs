@@ -2,13 +2,12 @@
 //!
 //! Invariant: a call gives rights only on its own store, and only through roles that were granted there.
 //!
-//! Below feature level 5, a role cannot name its store, so all stores share the names. A call that would break the invariant is
-//! refused then.
+//! The state may still have *shared roles*, which name no store. A call that would break the invariant through one is refused.
 
 use super::calls::decode;
 use crate::passwords;
 use bytes::Bytes;
-use meridian_base::{feature::Level, key::Span};
+use meridian_base::key::Span;
 use meridian_etcd::{
     Fault, Method,
     pb::{self, permission::Type},
@@ -28,13 +27,11 @@ pub(super) const ZERO: Bytes = Bytes::from_static(&[0]);
 pub(super) struct Scope<'a> {
     pub(super) users: &'a Users,
     pub(super) store: &'a str,
-    /// Whether records can name the store of a role.
-    pub(super) has_own_roles: bool,
 }
 
 impl<'a> Scope<'a> {
     pub(super) fn of(map: &'a Map, store: &'a str) -> Self {
-        Self { users: map.users(), store, has_own_roles: map.feature_level() >= Level::FIFTH }
+        Self { users: map.users(), store }
     }
 
     pub(super) fn user(&self, name: &str) -> Result<&'a User, Fault> {
@@ -44,17 +41,12 @@ impl<'a> Scope<'a> {
 
     /// The id and the record of the role with this name.
     pub(super) fn role(&self, name: &str) -> Result<(&'a String, &'a Role), Fault> {
-        let found = match self.has_own_roles {
-            true => self.users.role_in(self.store, name),
-            false => self.users.roles().get_key_value(name),
-        };
-        found.ok_or(Fault::ROLE_NOT_FOUND)
+        self.users.role_in(self.store, name).ok_or(Fault::ROLE_NOT_FOUND)
     }
 
     /// The names of all roles, in order.
     pub(super) fn role_names(&self) -> Vec<String> {
-        let name = |id: &'a String| if self.has_own_roles { self.users.name_in(self.store, id) } else { Some(&**id) };
-        in_order(self.users.roles().keys().filter_map(name))
+        in_order(self.users.roles().keys().filter_map(|id| self.users.name_in(self.store, id)))
     }
 
     /// The names of the roles of a user, in order.
@@ -86,9 +78,7 @@ impl<'a> Scope<'a> {
             Method::UserDelete => return Ok(change),
             Method::UserGrantRole => {
                 self.grant_role(&change.name, &mut user, &decode::<pb::GrantRoleRequest>(message)?.role)?;
-                if self.has_own_roles {
-                    self.store.clone_into(&mut change.granted_in);
-                }
+                self.store.clone_into(&mut change.granted_in);
             }
             Method::UserRevokeRole => self.revoke_role(&mut user, &decode::<pb::GrantRoleRequest>(message)?.role)?,
             _ => passwords::replace(&mut user.tokens, password),
@@ -98,9 +88,7 @@ impl<'a> Scope<'a> {
 
     fn grant_role(&self, user_name: &str, user: &mut User, name: &str) -> Result<(), Fault> {
         let id = match name {
-            ROOT_ROLE if self.has_own_roles && !self.users.gives_only_in(self.store, user, name) => {
-                role_id(self.store, name)
-            }
+            ROOT_ROLE if !self.users.gives_only_in(self.store, user, name) => role_id(self.store, name),
             ROOT_ROLE => name.to_owned(),
             _ => self.role(name)?.0.clone(),
         };
@@ -166,7 +154,7 @@ impl<'a> Scope<'a> {
         }
         // A shared role that concerns only this store becomes its own. Otherwise it would lose its store with its last permission.
         let is_only_ours = before.is_within(self.store) && self.users.holder_outside(self.store, id).is_none();
-        if self.has_own_roles && is_only_ours && is_plain_id(id) {
+        if is_only_ours && is_plain_id(id) {
             self.store.clone_into(&mut role.keyspace);
         }
         change.role = Some(role);
@@ -179,9 +167,6 @@ impl<'a> Scope<'a> {
         }
         if self.role(&name).is_ok() {
             return Err(Fault::ROLE_EXISTS);
-        }
-        if !self.has_own_roles {
-            return Ok(SetRole { name, was: 0, role: Some(Role::default()) });
         }
         let id = self.users.free_role_id(self.store, &name);
         if self.users.roles().contains_key(&id) {
@@ -226,10 +211,7 @@ impl<'a> Scope<'a> {
 
     /// The error for a call that would reach into another store.
     fn refusal(&self, why: &str) -> Fault {
-        let next = match self.has_own_roles {
-            true => "use another role, or see `meridian cluster doctor`",
-            false => "stores have their own roles from feature level 5 on: run `meridian cluster upgrade`",
-        };
+        let next = "use another role, or see `meridian cluster doctor`";
         Fault::invalid(format_args!("this call is for the store {}, but {why}; {next}", self.store))
     }
 }

@@ -11,10 +11,10 @@ use meridian_placement::access::{ANONYMOUS, Account, ROOT_ROLE};
 const RECORDS_MAX: usize = 250;
 
 impl Scope<'_> {
-    /// Whether this user has the role root at this store. That counts only where each store has roles of its own.
+    /// Whether this user has the role root at this store.
     pub(super) fn has_root(&self, name: &str) -> bool {
         let Ok(user) = self.user(name) else { return false };
-        self.has_own_roles && user.roles().iter().any(|id| self.users.root_of(user, id) == Some(self.store))
+        user.roles().iter().any(|id| self.users.root_of(user, id) == Some(self.store))
     }
 
     /// Whether the user belongs to this store, and has no right outside of it.

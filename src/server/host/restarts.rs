@@ -1,7 +1,7 @@
 //! Notices that the process is killed again and again, for example for lack of memory.
 //!
 //! `unclean.json` exists while a node runs, and a clean stop removes it. So a start that finds it is *unclean*. The file lists
-//! the times of the latest unclean starts. Releases before 0.6 ignore it.
+//! the times of the latest unclean starts.
 
 use super::blocking;
 use crate::Process;

@@ -15,10 +15,10 @@ const RELEASE_BYTES_MAX: usize = 64;
 pub(crate) struct Releases(Mutex<BTreeMap<NodeId, String>>);
 
 impl Releases {
-    /// Notes the release of a node that connects. Releases before 0.3 send an empty text.
+    /// Notes the release of a node that connects.
     pub(crate) fn learn(&self, node: NodeId, release: &str) {
         let mut known = self.0.lock();
-        if release.is_empty() || release.len() > RELEASE_BYTES_MAX {
+        if release.len() > RELEASE_BYTES_MAX {
             known.remove(&node);
         } else if known.len() < NODES_MAX || known.contains_key(&node) {
             known.insert(node, release.to_owned());
@@ -41,12 +41,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_that_goes_back_to_an_older_release_has_none() {
+    fn the_last_release_that_a_node_has_told_counts() {
         let releases = Releases::default();
-        releases.learn(NodeId(2), "0.3.0");
+        releases.learn(NodeId(2), "0.9.0");
         releases.learn(NodeId(3), &"9".repeat(RELEASE_BYTES_MAX + 1));
-        assert_eq!([2, 3, 4].map(|id| releases.of(NodeId(id))), ["0.3.0", "", ""]);
-        releases.learn(NodeId(2), "");
-        assert_eq!(releases.of(NodeId(2)), "");
+        assert_eq!([2, 3, 4].map(|id| releases.of(NodeId(id))), ["0.9.0", "", ""]);
+        releases.learn(NodeId(2), "0.8.0");
+        assert_eq!(releases.of(NodeId(2)), "0.8.0");
     }
 }

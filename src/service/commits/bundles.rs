@@ -11,7 +11,6 @@ use crate::collector::{Bundle, Collector, Joining};
 use bytes::Bytes;
 use meridian_base::{
     error::Error,
-    feature::Level,
     key::{NodeId, PartitionId},
 };
 use meridian_kv::{Phase, Step};
@@ -51,7 +50,7 @@ impl Bundles {
         deadline: Instant,
     ) -> Result<Voted, Error> {
         let encoded = step.encode();
-        let reply = if may_share_frame(step) && node.feature_level().is_at_least(Level::SIXTH) {
+        let reply = if may_share_frame(step) {
             let joining = Joining { bytes: encoded.len(), request: encoded, deadline, is_write: true };
             let sender = || {
                 let node = Arc::clone(node);

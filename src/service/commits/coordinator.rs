@@ -10,7 +10,7 @@ use super::{
     carrier::{Carrier, Transaction, ending_deadline},
     contention::Contention,
     messages::Voted,
-    participant::{self, CONTENTION, Urgency},
+    participant::{self, Urgency},
     running::{Listed, RETRY_MS},
     voting::{Ballot, Voting},
     waiting::Queueing,
@@ -18,7 +18,6 @@ use super::{
 use crate::convert;
 use meridian_base::{
     error::{Error, ErrorKind, Outcome},
-    feature::Level,
     invariant,
     key::{NodeId, PartitionId, Span, Version},
 };
@@ -196,8 +195,7 @@ impl Coordinator {
 
     /// The anchor cannot take back a commit whose answer turns out to be too large.
     fn may_commit_last(&self) -> bool {
-        let returns_rows = self.request.write.op.items().iter().any(|item| item.return_previous);
-        !returns_rows && self.carrier.node.feature_level().is_at_least(CONTENTION)
+        !self.request.write.op.items().iter().any(|item| item.return_previous)
     }
 
     /// Divides the transaction by the current map, and asks the participants for their votes.
@@ -260,13 +258,11 @@ impl Coordinator {
         }
     }
 
-    /// The steps after a commit are deferred unless a request or a watcher may wait for them. Below feature level 6, some
-    /// nodes could not hurry them.
+    /// The steps after a commit are deferred unless a request or a watcher may wait for them.
     fn urgency(&self, attempt: &Attempt) -> Urgency {
         let is_awaited =
             attempt.ballot.voted().any(|voted| voted.is_awaited) || self.anchor.is_hurried(attempt.listed.id());
-        let may_defer = !is_awaited && self.carrier.node.feature_level().is_at_least(Level::SIXTH);
-        if may_defer { Urgency::Deferred } else { Urgency::Now }
+        if is_awaited { Urgency::Now } else { Urgency::Deferred }
     }
 
     /// 1 if the verdict has ended all of part 0, which is so unless the anchor was split meanwhile. Otherwise 0.

@@ -1,11 +1,8 @@
 //! Describes the locks of a partition, for `meridian partition why`.
 
 use super::messages::StepRequest;
+use meridian_base::key::{KeyspaceId, PartitionId, VERSION_COUNTER_BITS, printable};
 use meridian_base::words::counted;
-use meridian_base::{
-    feature::Level,
-    key::{KeyspaceId, PartitionId, VERSION_COUNTER_BITS, printable},
-};
 use meridian_kv as kv;
 use meridian_node::Node;
 use std::{collections::BTreeSet, time::Duration};
@@ -24,7 +21,7 @@ pub async fn findings(node: &Node, id: PartitionId, shows_keys: bool) -> Vec<Str
     let members = map.partition(id).into_iter().flat_map(|partition| &partition.members).map(|member| member.node);
     let leader = node.routing().leader(id).map(|leader| leader.node);
     let asked = leader.into_iter().chain(members).find(|member| node.liveness().may_answer(*member));
-    match asked.filter(|_| node.feature_level().is_at_least(Level::THIRD)) {
+    match asked {
         None => Vec::new(),
         Some(member) if member == node.id() => of_replica(node, id, shows_keys),
         Some(member) => {

@@ -4,7 +4,7 @@
 //! leaders are told. Nobody answers: if a message is lost, the deferral ends by itself.
 
 use super::messages::StepRequest;
-use meridian_base::{feature::Level, key::PartitionId};
+use meridian_base::key::PartitionId;
 use meridian_kv::{self as kv, TransactionId};
 use meridian_node::{Node, Partition};
 use meridian_transport::Kind;
@@ -15,7 +15,7 @@ const LOCKS_MAX: usize = 64;
 
 /// Hurries the transactions for which a request waits at a replica on this node. The caller must not hold the replica's state.
 pub(crate) fn hurry(node: &Node, partition: &Partition, lock: &kv::Lock) {
-    if !node.feature_level().is_at_least(Level::SIXTH) || partition.is_hurried(lock.holder) {
+    if partition.is_hurried(lock.holder) {
         return;
     }
     let map = node.routing().map();

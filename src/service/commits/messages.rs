@@ -1,4 +1,4 @@
-//! The bodies of frames of the kind [`Step`](meridian_transport::Kind::Step). From feature level 3 on.
+//! The bodies of frames of the kind [`Step`](meridian_transport::Kind::Step).
 
 use bytes::Bytes;
 use meridian_base::{
@@ -24,7 +24,7 @@ pub(super) struct Voted {
     /// Whether something may wait for the end of the prepared part: transactions in the queue, or watchers, if the partition keeps a
     /// history.
     pub(super) is_awaited: bool,
-    /// The epoch of the partition's bounds. 0 if the vote needed no entry, or comes from a release before 0.7.
+    /// The epoch of the partition's bounds. 0 if the vote needed no entry.
     pub(super) bounds: u64,
 }
 
@@ -47,7 +47,7 @@ pub(super) struct StepRequest {
     /// Whether findings may name keys.
     #[prost(bool, tag = "4")]
     pub(super) shows_keys: bool,
-    /// A bundle, instead of `step`. This field and the next two need feature level 6.
+    /// A bundle, instead of `step`.
     #[prost(bytes = "bytes", repeated, tag = "5")]
     pub(super) steps: Vec<Bytes>,
     /// Whether the steps may wait for the next log entry.
@@ -56,7 +56,7 @@ pub(super) struct StepRequest {
     /// Instead of steps: a request waits for this transaction. There is no reply.
     #[prost(message, optional, tag = "7")]
     pub(super) hurried: Option<Hurried>,
-    /// If not 0, `step` waits in the queue, with this [age](super::waiting::Queueing::since). Releases before 0.8 ignore that.
+    /// If not 0, `step` waits in the queue, with this [age](super::waiting::Queueing::since).
     #[prost(fixed64, tag = "8")]
     pub(super) waits_since: u64,
     /// The longest time of that wait.

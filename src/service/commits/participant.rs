@@ -4,7 +4,6 @@ use super::{hurry, messages::Voted};
 use crate::convert::{self, ROUTED_BYTES_MAX};
 use meridian_base::{
     error::{Error, ErrorKind, Outcome},
-    feature::Level,
     key::PartitionId,
 };
 use meridian_kv::{self as kv, Vote};
@@ -96,9 +95,6 @@ const fn is_prepare(step: &kv::Step) -> bool {
     matches!(step.phase, kv::Phase::Prepare(_))
 }
 
-/// Contended transactions have a queue and a shortcut. Older coordinators know neither, and would starve beside them.
-pub(super) const CONTENTION: Level = Level::EIGHTH;
-
 /// A lock of another transaction that keeps this step from being prepared. Its holder is hurried.
 ///
 /// A replica that does not lead finds none, because its answer must name the leader.
@@ -129,8 +125,8 @@ pub(super) fn refusal_of(node: &Node, partition: &Partition, step: &kv::Step) ->
     let is_wanted = match waits.queue().turn_of(step) {
         Turn::Own => false,
         Turn::Other(_) if is_outdated(partition, step) => false,
-        Turn::Other(lock) if node.feature_level().is_at_least(CONTENTION) => return Some(Vote::Locked(lock)),
-        Turn::Other(_) | Turn::Free => waits.is_wanted(step),
+        Turn::Other(lock) => return Some(Vote::Locked(lock)),
+        Turn::Free => waits.is_wanted(step),
     };
     let prolongs_expired =
         || partition.group().read(|machine, _| machine.store().prolongs_expired(step, node.now_ms()));

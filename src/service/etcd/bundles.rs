@@ -13,7 +13,6 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use meridian_base::{
     error::Error,
-    feature::Level,
     key::{NodeId, PartitionId},
 };
 use meridian_client::consistency::ReadLevel;
@@ -93,7 +92,7 @@ impl Bundles {
         deadline: Instant,
     ) -> Answered {
         let is_short = matches!(&call.request, Request::Write(Action::Put(put)) if !put.prev_kv && put.lease == 0);
-        if !is_short || !node.feature_level().is_at_least(Level::FOURTH) {
+        if !is_short {
             return Alone::send(node, store, to, call, deadline).answer().await;
         }
         let request = call.to_parts();

@@ -13,7 +13,6 @@ use futures_util::{
     StreamExt as _, TryStreamExt as _,
     stream::{self, BoxStream},
 };
-use meridian_base::feature::Level;
 use meridian_env as env;
 use meridian_etcd::{Fault, pb};
 use meridian_kv::EtcdExport;
@@ -22,7 +21,6 @@ use prost::Message as _;
 use std::{sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep};
 
-const RELAYED_EXPORT: Level = Level::SEVENTH;
 /// Longest wait for the newest writes, and for memory. A replica behind a slow link can lag by many seconds.
 const BEGIN_MAX: Duration = Duration::from_secs(60);
 /// The quorum counts as lost after this time without contact. A pause or a full link often interrupts the contact for less.
@@ -50,7 +48,6 @@ impl Etcd {
             return Ok(self.export_here(replica));
         }
 
-        self.node.feature_level().require(RELAYED_EXPORT, "a snapshot at a node without a replica of the store")?;
         let store = store_of(&self.node, &self.name).ok_or_else(not_open)?;
         let inlet = self.open_inlet(store, Ask::Export(self.name.to_string()), deadline).await?;
         let pieces = stream::try_unfold(Some(inlet), |inlet| async move {

@@ -6,7 +6,7 @@ use super::{
     service::Etcd,
 };
 use futures_util::{StreamExt as _, stream};
-use meridian_base::{feature::Level, key::NodeId};
+use meridian_base::key::NodeId;
 use meridian_node::Node;
 use meridian_placement::{Partition, policies::Owner};
 use meridian_proto::v1;
@@ -74,9 +74,7 @@ pub(super) async fn list(node: &Node, is_wanted: &(dyn Fn(&str) -> bool + Sync))
     };
     let mut stores: BTreeMap<_, _> = map.etcd_stores().filter(|(name, _)| is_wanted(name)).map(described).collect();
     let mut nodes: BTreeSet<NodeId> = stores.values().flat_map(|store| &store.nodes).copied().map(NodeId).collect();
-    nodes.retain(|id| {
-        *id == node.id() || node.feature_level().is_at_least(Level::FOURTH) && !node.liveness().is_silent(*id)
-    });
+    nodes.retain(|id| *id == node.id() || !node.liveness().is_silent(*id));
     let ask = |id| async move {
         v1::ListEtcdStoresReply::decode(
             timeout(ANSWER_MAX, relay::ask(node, id, 0, Ask::Figures(()))).await.ok()?.ok()?,

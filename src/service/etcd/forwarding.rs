@@ -1,4 +1,4 @@
-//! The messages with which a node has another node execute a request of etcd's API: [`Kind::EtcdCall`].
+//! The messages with which a node has another node execute requests of etcd's API: [`Kind::EtcdCalls`].
 //!
 //! ```text
 //! call:   milliseconds left u32 · number of the method u8 · etcd's request
@@ -8,15 +8,14 @@
 //! ```
 //!
 //! The method 0 has a [`Command`] instead of a request. The first node has checked the rights and the limits.
-//! [`Kind::EtcdCalls`] has a list of calls with the name of their store, and its answer a list of answers. A long reply in
-//! it is [parked](super::relay). [`Kind::EtcdCall`] is sent only below feature level 4, which has one store.
+//! A frame has a list of calls with the name of their store, and its answer a list of answers. A long reply in it is
+//! [parked](super::relay).
 //!
 //! Invariant: a request that was passed on is never passed on again.
 
 use bytes::{Buf as _, Bytes};
 use meridian_base::{
     error::{Error, ErrorKind, Outcome},
-    feature::Level,
     key::NodeId,
     plant::{Bug, planted},
 };
@@ -105,12 +104,7 @@ impl Call {
 
 /// Has another node execute a request, which is given as [`Call::to_parts`] returns it.
 pub(super) async fn send(node: &Node, store: &str, to: NodeId, parts: (u8, Bytes), deadline: Instant) -> Answered {
-    if store != ETCD_KEYSPACE || node.feature_level().is_at_least(Level::FOURTH) {
-        return send_all(node, store, to, &[parts], deadline).await?.swap_remove(0);
-    }
-    let left = deadline.saturating_duration_since(Instant::now());
-    let answer = call(node, to, Kind::EtcdCall, write_call(&parts, left), left).await?;
-    read_answer(answer).unwrap_or_else(|| Err(unreadable(to)))
+    send_all(node, store, to, &[parts], deadline).await?.swap_remove(0)
 }
 
 /// Has another node execute several requests. Returns one answer for each.
@@ -127,13 +121,13 @@ pub(super) async fn send_all(
         calls.iter().map(|parts| write_call(parts, left)).collect(),
         (!is_default).then(|| store.to_owned()),
     );
-    let answers = List::decode(call(node, to, Kind::EtcdCalls, body, left).await?).ok();
+    let answers = List::decode(call(node, to, body, left).await?).ok();
     let answers = answers.map(|list| list.items).filter(|all| all.len() == calls.len());
     answers.and_then(|answers| answers.into_iter().map(read_answer).collect()).ok_or_else(|| unreadable(to))
 }
 
-async fn call(node: &Node, to: NodeId, kind: Kind, body: Bytes, left: Duration) -> Result<Bytes, Error> {
-    node.endpoint().call(to, kind, body, left).await.map_err(|error| {
+async fn call(node: &Node, to: NodeId, body: Bytes, left: Duration) -> Result<Bytes, Error> {
+    node.endpoint().call(to, Kind::EtcdCalls, body, left).await.map_err(|error| {
         let outcome = if error.may_have_arrived() { Outcome::Unknown } else { Outcome::NotApplied };
         Error::new(ErrorKind::Unreachable, format!("node {to}: {error}")).outcome(outcome)
     })

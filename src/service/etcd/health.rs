@@ -7,7 +7,7 @@ use super::{
     replica::{full_members, store_of},
     service::{Etcd, check_may_create},
 };
-use meridian_base::{error::ErrorKind, feature::Level};
+use meridian_base::error::ErrorKind;
 use meridian_etcd::{Fault, Method, pb};
 use meridian_proto::frame::PREFIX_BYTES;
 use prost::Message as _;
@@ -43,24 +43,14 @@ impl Etcd {
         if store_of(&self.node, &self.name).is_none() {
             check_may_create(&self.node.routing().map(), &self.name).map_err(|error| Fault::from(error).to_string())?;
         } else if probe.replica && self.own_replica().is_none() {
-            self.check_relays().map_err(|fault| fault.to_string())?;
             self.check_reads(true).await.map_err(|fault| fault.to_string())?;
         }
         if probe.quorum { self.check_reads(false).await.map_err(|fault| fault.to_string()) } else { Ok(()) }
     }
 
-    /// Checks that this node can get watches from another one.
-    pub(super) fn check_relays(&self) -> Result<(), Fault> {
-        if self.node.feature_level().is_at_least(Level::FOURTH) {
-            return Ok(());
-        }
-        Err(Fault::unavailable("this node has no replica of the store; watch on one from the list of members"))
-    }
-
     async fn check_reads(&self, serializable: bool) -> Result<(), Fault> {
         let map = self.node.routing().map();
         if map.etcd_store(&self.name).is_none() {
-            self.node.feature_level().require(Level::THIRD, "etcd's API")?;
             // The placement driver would have to create the store.
             let can_create = map.driver().is_some_and(|driver| !self.node.liveness().quorum_lost(&driver.members));
             return if can_create { Ok(()) } else { Err(Fault::NO_LEADER) };

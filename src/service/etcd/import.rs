@@ -2,10 +2,7 @@
 
 use super::{forwarding::Call, service::Etcd};
 use futures_util::future::BoxFuture;
-use meridian_base::{
-    error::{Error, ErrorKind},
-    feature::Level,
-};
+use meridian_base::error::{Error, ErrorKind};
 use meridian_etcd::{Action, Import, Imported};
 use meridian_kv::ETCD_REVISION_MAX;
 use meridian_proto::frame::PREFIX_BYTES;
@@ -16,10 +13,9 @@ impl Etcd {
     /// Writes keys and leases as another etcd has them.
     ///
     /// # Errors
-    /// `INVALID_FIELD`, `VERSION_MISMATCH`, and those of any write.
+    /// `INVALID_FIELD`, and those of any write.
     pub fn import(&self, import: Import, deadline: Instant) -> BoxFuture<'_, Result<Imported, Error>> {
         Box::pin(async move {
-            self.node.feature_level().require(Level::FIFTH, "the import of an etcd")?;
             import.check(ETCD_REVISION_MAX.cast_signed()).map_err(|rule| Error::field("batch", rule))?;
             let answered = self.insist(&Call::of_action(Action::Import(import)), deadline).await?;
             let (reply, _) = answered.map_err(|fault| Error::new(ErrorKind::Internal, fault.message))?;

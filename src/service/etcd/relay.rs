@@ -67,7 +67,7 @@ pub(super) enum Ask {
     /// Needs no outlet. The piece is a `ListEtcdStoresReply` with the figures of the node's replicas.
     #[prost(message, tag = "6")]
     Figures(()),
-    /// Makes an outlet with a snapshot of the store in this keyspace. Needs feature level 7.
+    /// Makes an outlet with a snapshot of the store in this keyspace.
     #[prost(string, tag = "7")]
     Export(String),
 }

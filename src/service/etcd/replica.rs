@@ -3,7 +3,6 @@
 use super::{allowance::Allowance, bundles::Bundles};
 use meridian_base::{
     error::{Error, ErrorKind, Outcome},
-    feature::Level,
     key::{NodeId, PartitionId, token},
     plant::{Bug, planted},
 };
@@ -257,8 +256,7 @@ impl Replica {
         let is_long = |ops: &[pb::RequestOp]| {
             ops.len() > 1 || ops.iter().any(|op| matches!(op.request, Some(pb::request_op::Request::RequestTxn(_))))
         };
-        let keeps_order = matches!(&action, Action::Txn(txn) if is_long(&txn.success) || is_long(&txn.failure))
-            && self.node.feature_level().is_at_least(Level::FOURTH);
+        let keeps_order = matches!(&action, Action::Txn(txn) if is_long(&txn.success) || is_long(&txn.failure));
         let command = etcd::Command { action: Some(action), keeps_order };
         if command.has_lifetime() {
             Box::pin(self.node.wait_for_clock(deadline)).await;

@@ -5,14 +5,11 @@ use super::{
     forwarding::{self, Call},
     service::header_in,
 };
-use meridian_base::{error::Error, feature::Level};
+use meridian_base::error::Error;
 use meridian_etcd::Action;
 use meridian_kv::{ETCD_REVISION_MARGIN, ETCD_REVISION_MAX, etcd_revision_after_copy};
 use meridian_node::Node;
-use meridian_placement::{
-    Command, is_etcd_store,
-    store_names::{RetireStore, SMALL_REVISIONS},
-};
+use meridian_placement::{Command, is_etcd_store, store_names::RetireStore};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
@@ -27,7 +24,7 @@ const ASK_EVERY: Duration = Duration::from_millis(50);
 /// # Errors
 /// Those of the placement driver.
 pub async fn retire_store(node: &Node, name: &str, deadline: Instant) -> Result<(), Error> {
-    if !is_etcd_store(name) || !node.feature_level().is_at_least(Level::FIFTH) {
+    if !is_etcd_store(name) {
         return Ok(());
     }
 
@@ -52,13 +49,13 @@ pub(super) fn revision_to_note(node: &Node, name: &str, revision: u64) -> Option
     let noted = node.routing().look().policies().noted_revision(name);
     let is_near_noted = (revision + ETCD_REVISION_MARGIN / 2).min(ETCD_REVISION_MAX - 1) > noted;
 
-    let is_due = is_ahead && is_near_noted && node.feature_level().is_at_least(Level::FIFTH);
+    let is_due = is_ahead && is_near_noted;
     is_due.then(|| (revision + ETCD_REVISION_MARGIN).min(ETCD_REVISION_MAX - 1))
 }
 
 /// Lets every later store of this name begin at `revision` or above.
 pub(super) async fn note(node: &Node, name: &str, revision: u64, deadline: Instant) -> Result<(), Error> {
-    let counted_max = node.feature_level().is_at_least(SMALL_REVISIONS).then_some(ETCD_REVISION_MARGIN);
+    let counted_max = Some(ETCD_REVISION_MARGIN);
     let command = Command::RetireStore(RetireStore { name: name.to_owned(), revision, counted_max });
     node.driver().execute(&command, deadline).await.map(drop)
 }

@@ -24,7 +24,6 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use meridian_base::{
     error::{Error, ErrorKind, Outcome},
-    feature::Level,
     key::{KeyKind, Layout, NodeId, PartitionId},
 };
 use meridian_env as env;
@@ -162,7 +161,7 @@ impl Etcd {
     /// Raises the revision of the store to `revision` if it is lower. Returns the revision afterwards.
     ///
     /// # Errors
-    /// `INVALID_FIELD`, `VERSION_MISMATCH`, and those of any write.
+    /// `INVALID_FIELD`, and those of any write.
     pub async fn advance(&self, revision: u64, deadline: Instant) -> Result<u64, Error> {
         if revision >= ETCD_REVISION_MAX {
             let message = format!("is {revision}; some clients of etcd can only count to {}", ETCD_REVISION_MAX - 1);
@@ -235,7 +234,6 @@ impl Etcd {
 
     /// Tries until the store answers. Creates it if there is none, unless the call forbids that.
     pub(super) async fn insist(&self, call: &Call, deadline: Instant) -> Answered {
-        self.node.feature_level().require(Level::THIRD, "etcd's API")?;
         let may_repeat = !matches!(
             &call.request,
             Request::Write(action) if !matches!(action, Action::Renew(_) | Action::Advance(_))

@@ -62,7 +62,7 @@ impl Stores {
             rate: Arc::default(),
         };
         let stores = Arc::new(Self { node, used: RwLock::default(), shared, outlets: Outlets::default() });
-        for kind in [Kind::EtcdCall, Kind::EtcdCalls, Kind::EtcdRelay] {
+        for kind in [Kind::EtcdCalls, Kind::EtcdRelay] {
             stores.node.endpoint().register(kind, Arc::new(PassedOn(Arc::downgrade(&stores), kind)));
         }
         env::spawn(upkeep(Arc::downgrade(&stores), Arc::clone(stores.node.routing())));
@@ -210,9 +210,6 @@ impl endpoint::Service for PassedOn {
             Kind::EtcdRelay => {
                 env::spawn(async move { reply.send(relay::write_answer(stores.answer_relay(from, body).await)) })
             }
-            Kind::EtcdCall => env::spawn(async move {
-                reply.send(forwarding::write_answer(stores.store(ETCD_KEYSPACE).answer_node(from, body).await));
-            }),
             _ => env::spawn(async move {
                 match List::decode(body) {
                     Ok(calls) => reply.send(stores.answer_calls(from, calls).await),

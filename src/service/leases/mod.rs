@@ -14,7 +14,6 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use meridian_base::{
     error::{Error, ErrorKind},
-    feature::Level,
     key::{KeyKind, Layout, first_u64},
 };
 use meridian_client::{query, router::Router};
@@ -63,14 +62,13 @@ impl Leases {
     /// Grants, renews or revokes a lease for a user.
     ///
     /// # Errors
-    /// `VERSION_MISMATCH`, `INVALID_FIELD`, `PERMISSION_DENIED`, and those of any write.
+    /// `INVALID_FIELD`, `PERMISSION_DENIED`, and those of any write.
     pub(super) async fn execute(
         &self,
         user: &str,
         request: v1::LeaseRequest,
         deadline: Instant,
     ) -> Result<v1::LeaseReply, Error> {
-        self.node.feature_level().require(Level::SECOND, "a lease")?;
         let v1::LeaseRequest { id, ttl_ms, revoke } = request;
         match (id, revoke) {
             (0, true) => Err(Error::field("id", "names no lease to revoke")),

@@ -15,7 +15,6 @@ use crate::{
 use bytes::Bytes;
 use meridian_base::{
     error::{Error, ErrorKind},
-    feature::Level,
     key::{Tokens, Version},
 };
 use meridian_kv::{Changes, ChangesSpec, Keys, NoChanges, Position, RowChange, RowRef};
@@ -39,12 +38,8 @@ const CHANGES_BYTES_MAX: u64 = 1 << 20;
 impl Call<'_> {
     /// Returns the changes that a watcher asks for, or waits for them.
     pub(crate) async fn changes(&self, watch: op::Watch, tokens: Option<Tokens>) -> Result<v1::ScanReply, Error> {
-        self.node.feature_level().require(Level::SECOND, "watching keys")?;
         let span = self.rules.span_with_prefix(watch.range.as_ref(), &watch.prefix)?;
         let (query, bytes_max) = (watch.query, watch.page_bytes.into());
-        if query.until > 0 {
-            self.node.feature_level().require(Level::THIRD, "watching keys in order")?;
-        }
         // A new watcher gets no change that was acknowledged before it has asked. So this replica must have all of them.
         let begins = query.after.is_none();
         let consistency = if begins { v1::Consistency::Linearizable } else { v1::Consistency::Eventual };

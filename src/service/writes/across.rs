@@ -12,7 +12,6 @@ use crate::{
 use futures_util::future::BoxFuture;
 use meridian_base::{
     error::{Error, ErrorKind},
-    feature::Level,
     key::{KeyKind, Layout, PartitionId, position},
 };
 use meridian_client::{
@@ -118,8 +117,6 @@ impl Call<'_> {
                 let message = format!("partition {id} does not have the first key that the request writes");
                 return Err(Error::new(ErrorKind::WrongPartition, message).hint(self.node.hint(id)));
             }
-            self.node.feature_level().require(Level::THIRD, "writing to several partitions at once")?;
-            self.check_increments(&write.op)?;
             let homes = |of: Vec<&Keyspace>| {
                 of.iter().map(|found| kv::Home { keyspace: found.id, layout: found.layout }).collect()
             };

@@ -6,11 +6,11 @@
 //! Invariant: `LEASE_ENDED` means that no attempt of the write was applied, or will be. A repetition of a write that was applied
 //! gets the first answer, also after its lease has ended.
 
+use super::is_part;
 use crate::{convert::Rules, executor::Call};
 use futures_util::future::BoxFuture;
 use meridian_base::{
     error::{Error, ErrorKind},
-    feature::Level,
     key::KeyKind,
 };
 use meridian_kv as kv;
@@ -21,7 +21,6 @@ impl Call<'_> {
     /// Fails if a lease of this write has ended, unless an earlier attempt has an answer. Boxed, because few writes need it.
     pub(crate) fn check_leases<'a>(&'a self, op: &'a Op) -> BoxFuture<'a, Result<(), Error>> {
         Box::pin(async move {
-            self.node.feature_level().require(Level::SECOND, "a time to live or a lease")?;
             let leases =
                 self.leases.upgrade().ok_or_else(|| Error::new(ErrorKind::Stopping, "the node is stopping"))?;
             let ids: BTreeSet<u64> = op.leases().collect();
@@ -41,7 +40,7 @@ impl Call<'_> {
         let rules = Rules { kind: KeyKind::Bytes, ..self.rules };
         let mut write = rules.write(op.clone(), None)?.ok_or_else(op::unknown)?.refused();
         let Some(session) = &mut write.session else { return Ok(true) };
-        session.is_part = self.is_part(op)?;
+        session.is_part = is_part(op);
         let mut permit = self.partition.write_permit(self.deadline);
         permit.admit(&write, 0)?;
         let written = self.partition.write_all(vec![write], permit).await.pop().expect("one result for each write");

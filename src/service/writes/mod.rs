@@ -18,7 +18,6 @@ use super::{
 use bytes::Bytes;
 use meridian_base::{
     error::{Error, ErrorKind},
-    feature::Level,
     invariant,
     key::Version,
     plant::{Bug, planted},
@@ -26,20 +25,12 @@ use meridian_base::{
 use meridian_client::token::{Seen, SessionToken};
 use meridian_kv as kv;
 use meridian_node::{CommittedWrite, WritePermit};
-use meridian_placement::store_names::SMALL_REVISIONS;
 use meridian_proto::{
     op::{self, Answer},
     v1,
 };
 use meridian_raft::LogPosition;
 use meridian_telemetry::{self as telemetry, traces::Span};
-
-/// Closed times, by which a snapshot covers all that a client did before.
-const CLOSED_TIMES: Level = Level::THIRD;
-/// Transactions, TTLs and leases, and a version for the deletion of a range.
-const LIFETIMES: Level = Level::SECOND;
-/// The deletion of a range counts as one of several parts in its session.
-const RANGE_PARTS: Level = Level::THIRD;
 
 /// A valid write that has no place in the queue yet.
 struct CheckedWrite {
@@ -54,39 +45,23 @@ impl Call<'_> {
     /// previous rows that they return would make the message too large, the other writes are left.
     pub(super) async fn writes(&self, requests: &mut Vec<op::Request>) -> Vec<Result<Answer, Error>> {
         let mut permit = self.partition.write_permit(self.deadline);
-        let mut writes = Vec::with_capacity(requests.len());
-        writes.extend(self.closing_write(&mut permit));
-        let own_writes = writes.len();
-
-        // A refused write keeps its position, because answers must be in the order of the requests.
+        let close = self.closing_write(&mut permit);
         let mut checked = self.check_slice(requests);
         admit_valid(&mut permit, &mut checked);
-        let mut enqueue = |valid: CheckedWrite| {
-            writes.push(valid.write);
-            valid.asked
-        };
-        let asked: Vec<Result<AskedWrite, Error>> = checked.into_iter().map(|write| write.map(&mut enqueue)).collect();
+        let (writes, asked) = separate(checked);
 
         if writes.iter().any(|write| write.op.has_lifetime()) {
             // An expiry is computed from the clock. If the deadline passes meanwhile, the partition refuses the writes.
             Box::pin(self.node.wait_for_clock(self.deadline)).await;
         }
-        let mut written = Box::pin(self.log_round(writes, permit)).await.into_iter().skip(own_writes);
-
-        let mut infos = WriteInfos { call: self, last: None };
-        let mut answer = |asked: AskedWrite| {
-            let written = written.next().expect("each queued write has a result");
-            self.write_answer(&asked, written, &mut infos)
-        };
-        let answers = asked.into_iter().map(|asked| asked.and_then(&mut answer)).collect();
-        invariant!(written.next().is_none(), "each result belongs to a request");
-        answers
+        let written = Box::pin(self.log_round(close, writes, permit)).await;
+        self.write_answers(asked, written)
     }
 
     /// A write that raises the partition's time, if a client has seen a later one elsewhere. Otherwise a snapshot could have
     /// a write of that client, and lack an earlier one.
     fn closing_write(&self, permit: &mut WritePermit) -> Option<kv::Write> {
-        let until = self.node.seen_ahead().filter(|_| self.node.feature_level().is_at_least(CLOSED_TIMES))?;
+        let until = self.node.seen_ahead()?;
         let close = kv::Write { session: None, op: kv::Op::Close { until } };
         permit.admit(&close, 0).is_ok().then_some(close)
     }
@@ -108,16 +83,31 @@ impl Call<'_> {
         checked
     }
 
-    /// Puts writes into the log, and waits until they are applied. Returns one result for each.
-    async fn log_round(&self, writes: Vec<kv::Write>, permit: WritePermit) -> Vec<Result<CommittedWrite, Error>> {
+    /// Puts writes into the log behind `close`, and waits until they are applied. Returns one result for each of `writes`.
+    async fn log_round(
+        &self,
+        close: Option<kv::Write>,
+        mut writes: Vec<kv::Write>,
+        permit: WritePermit,
+    ) -> Vec<Result<CommittedWrite, Error>> {
+        let has_close = close.is_some();
+        if let Some(close) = close {
+            writes.insert(0, close);
+        }
+
         // The holder of a lock defers its last steps unless it learns that a write waits for them.
         let on_lock = |lock: &kv::Lock| hurry(self.node, &self.partition, lock);
         let span = Span::of_part("log round");
-        let written = span.run(self.partition.write_all_with(writes, permit, &on_lock)).await;
+        let mut written = span.run(self.partition.write_all_with(writes, permit, &on_lock)).await;
 
         if let Some(Ok(first)) = written.first() {
             span.note("meridian.partition", self.partition.id.0 as i64);
             span.note("meridian.log_index", first.at.index as i64);
+        }
+
+        if has_close {
+            // No client waits for this result.
+            let _closed = written.remove(0);
         }
         written
     }
@@ -128,7 +118,6 @@ impl Call<'_> {
         if self.is_closed && !is_restore(&op) {
             return Err(convert::rows_lost(self.partition.id));
         }
-        let is_part = self.is_part(&op)?;
         // Rights were checked for the keyspaces that the rows name. Such a request comes here only if this node's map has
         // changed since it was put into its bundle.
         if matches!(op, op::Op::Transact(_)) && names_other_keyspace(&op) {
@@ -138,12 +127,12 @@ impl Call<'_> {
         // One previous row always fits into an answer.
         let previous_bytes_max = if op.key().is_some() { u64::MAX } else { answer_bytes_max(&op) };
         let tokens = convert::tokens_of(request.route.and_then(|route| route.tokens));
+        let is_part = is_part(&op);
         let mut write = self.rules.write(op, tokens)?.ok_or_else(op::unknown)?;
         write.session.iter_mut().for_each(|session| session.is_part = is_part);
         if self.is_etcd {
-            prepare_restore(&mut write.op, self.node.feature_level())?;
+            prepare_restore(&mut write.op)?;
         }
-        self.fit_to_feature_level(&mut write)?;
 
         // This must be refused now. Once the write is in the log, its answer could not be sent.
         let previous_bytes = self.partition.previous_bytes(&write.op);
@@ -151,41 +140,6 @@ impl Call<'_> {
             return Err(convert::previous_too_large(previous_bytes, previous_bytes_max));
         }
         Ok(CheckedWrite { asked: AskedWrite { keys: convert::keys_of(&write.op) }, write, previous_bytes })
-    }
-
-    /// Every replica must be able to apply a write. So it is refused or takes its older form while older nodes may run.
-    fn fit_to_feature_level(&self, write: &mut kv::Write) -> Result<(), Error> {
-        if write.op.is_new() {
-            let is_transaction = matches!(write.op, kv::Op::Transaction(_));
-            let what = if is_transaction { "a transaction" } else { "a time to live or a lease" };
-            self.node.feature_level().require(LIFETIMES, what)?;
-        }
-        self.check_increments(&write.op)?;
-
-        if let kv::Op::DeleteRange { versioned, .. } = &mut write.op {
-            let level = self.node.feature_level();
-            *versioned = level.is_at_least(LIFETIMES);
-            write.session.iter_mut().for_each(|session| session.is_part = level.is_at_least(RANGE_PARTS));
-        }
-        Ok(())
-    }
-
-    /// Refuses an increment with a TTL while some replica may be unable to read it.
-    fn check_increments(&self, op: &kv::Op) -> Result<(), Error> {
-        if op.items().iter().any(|item| matches!(item.action, kv::Action::IncrementFor { .. })) {
-            self.node.feature_level().require(Level::FIFTH, "an increment with a TTL")?;
-        }
-        Ok(())
-    }
-
-    /// Whether a write is one item of a batch that is not atomic.
-    pub(super) fn is_part(&self, op: &op::Op) -> Result<bool, Error> {
-        if !matches!(op, op::Op::Write(batch) if batch.part) {
-            return Ok(false);
-        }
-        // The router has seen the level in its map. It tries again until the map of this node is as new.
-        let allowed = self.node.feature_level().require(Level::FOURTH, "a part of a batch");
-        allowed.map(|()| true).map_err(|error| Error::new(ErrorKind::WrongPartition, error.message))
     }
 
     /// Adds a hint to the error of a write that has reached another replica than the leader.
@@ -202,6 +156,22 @@ impl Call<'_> {
             ErrorKind::RowLocked => self.locked(error),
             _ => error,
         }
+    }
+
+    /// The answers in the order of the requests. `written` has one result for each request that was not refused.
+    fn write_answers(
+        &self,
+        asked: Vec<Result<AskedWrite, Error>>,
+        written: Vec<Result<CommittedWrite, Error>>,
+    ) -> Vec<Result<Answer, Error>> {
+        invariant!(written.len() == asked.iter().flatten().count(), "each queued write has one result");
+        let mut written = written.into_iter();
+        let mut infos = WriteInfos { call: self, last: None };
+        let mut answer = |asked: AskedWrite| {
+            let written = written.next().expect("the results were counted");
+            self.write_answer(&asked, written, &mut infos)
+        };
+        asked.into_iter().map(|asked| asked.and_then(&mut answer)).collect()
     }
 
     /// The answer to one write.
@@ -237,12 +207,40 @@ fn admit_valid(permit: &mut WritePermit, checked: &mut [Result<CheckedWrite, Err
     }
 }
 
+/// Separates the writes for the log from what their answers need. A refused write keeps its position among the latter, because
+/// answers must be in the order of the requests.
+fn separate(checked: Vec<Result<CheckedWrite, Error>>) -> (Vec<kv::Write>, Vec<Result<AskedWrite, Error>>) {
+    // The extra place is for a closing write.
+    let mut writes = Vec::with_capacity(checked.len() + 1);
+    let mut asked = Vec::with_capacity(checked.len());
+    for write in checked {
+        match write {
+            Ok(valid) => {
+                writes.push(valid.write);
+                asked.push(Ok(valid.asked));
+            }
+            Err(error) => asked.push(Err(error)),
+        }
+    }
+    (writes, asked)
+}
+
+/// Whether a write shares its sequence with the other parts of its request: it is an item of a batch that is not atomic, or
+/// deletes the part of a range that lies in one partition.
+const fn is_part(op: &op::Op) -> bool {
+    match op {
+        op::Op::Write(batch) => batch.part,
+        op::Op::DeleteRange(_) => true,
+        _ => false,
+    }
+}
+
 const fn is_restore(op: &op::Op) -> bool {
     matches!(op, op::Op::Write(batch) if batch.restores)
 }
 
 /// Checks that a write to the store of etcd's API only adds rows of a backup. Any other would have no revision.
-fn prepare_restore(op: &mut kv::Op, level: &meridian_base::feature::ClusterLevel) -> Result<(), Error> {
+fn prepare_restore(op: &mut kv::Op) -> Result<(), Error> {
     let restores = |item: &kv::Item| {
         item.condition == kv::Condition::Absent
             && !item.key.is_empty()
@@ -257,9 +255,8 @@ fn prepare_restore(op: &mut kv::Op, level: &meridian_base::feature::ClusterLevel
         return Err(only_for_etcd());
     }
 
-    if level.is_at_least(SMALL_REVISIONS) {
-        items.iter_mut().for_each(|item| item.condition = kv::Condition::Lacking);
-    }
+    // With `Absent`, the revision of the store would jump further than needed.
+    items.iter_mut().for_each(|item| item.condition = kv::Condition::Lacking);
     Ok(())
 }
 

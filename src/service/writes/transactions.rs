@@ -11,7 +11,6 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use meridian_base::{
     error::{Error, ErrorKind},
-    feature::Level,
     key::Tokens,
 };
 use meridian_client::query;
@@ -128,7 +127,6 @@ impl Call<'_> {
         let Some(options) = options.filter(|options| options.hold_for != 0 && options.at == 0) else {
             return Ok(false);
         };
-        self.node.feature_level().require(Level::THIRD, "reading at a time")?;
 
         let owner = Some(options.hold_for).filter(|owner| *owner != op::SHORT_HOLD);
         let changed = match options.release {

@@ -14,7 +14,6 @@ use meridian::{
         internal::{ResumeRequest, internode_client::InternodeClient},
         v1,
     },
-    server::dev::DevConfig,
 };
 use std::{sync::Arc, time::Duration};
 use tokio::time::{Instant, advance, sleep};
@@ -88,21 +87,18 @@ async fn load(client: &Client) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_closed_client_leaves_one_answer_in_each_partition_at_any_feature_level() {
+async fn a_closed_client_leaves_one_answer_in_each_partition() {
     let _time = virtual_time();
-    for level in [Level::FIRST, Level::LATEST] {
-        let config = DevConfig { nodes: 1, replicas: 1, feature_level: level.number(), ..DevConfig::default() };
-        let cluster = Cluster::of(config, None).await;
-        cluster.create_split("jobs", &["250"], 1).await;
-        let client = cluster.client().await;
-        load(&client).await;
-        let rows = client.keyspace("jobs");
-        assert!(answer_bytes(&cluster, "jobs") > 10_000);
-        client.close().await;
-        assert_eq!(answer_bytes(&cluster, "jobs"), 2 * 128);
-        assert_eq!(rows.count(..).await.unwrap(), 600, "no row is deleted");
-        assert!(rows.put("after", "v").await.unwrap().applied, "other clones go on");
-    }
+    let cluster = Cluster::start(1, 1).await;
+    cluster.create_split("jobs", &["250"], 1).await;
+    let client = cluster.client().await;
+    load(&client).await;
+    let rows = client.keyspace("jobs");
+    assert!(answer_bytes(&cluster, "jobs") > 10_000);
+    client.close().await;
+    assert_eq!(answer_bytes(&cluster, "jobs"), 2 * 128);
+    assert_eq!(rows.count(..).await.unwrap(), 600, "no row is deleted");
+    assert!(rows.put("after", "v").await.unwrap().applied, "other clones go on");
 }
 
 #[tokio::test(start_paused = true)]

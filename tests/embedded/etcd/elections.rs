@@ -2,12 +2,16 @@
 
 use super::{
     operations::grant,
-    support::{Caller, RealEtcd, bytes, range, start, with_port},
+    support::{Caller, RealEtcd, bytes, range, start},
 };
-use crate::support::{Cluster, PATIENCE, eventually, virtual_time};
-use meridian::{
-    etcd::{Fault, Method, pb},
-    server::dev::DevConfig,
+use crate::support::{PATIENCE, eventually, virtual_time};
+use meridian::etcd::{
+    Fault, Method,
+    pb::{
+        self,
+        compare::{CompareTarget, TargetUnion},
+        request_op::Request as Op,
+    },
 };
 use std::time::Duration;
 use tokio::{
@@ -81,28 +85,56 @@ async fn candidates_win_in_turn_and_leave_with_their_calls_or_leases() {
     assert_eq!((found.value, found.lease), ("2".into(), asked.lease));
 }
 
-/// Below feature level 5 the store has no tickets, and the node keeps the lock in another way.
 #[tokio::test(start_paused = true)]
 async fn a_holder_that_gives_up_a_second_call_keeps_the_lock() {
     let _time = virtual_time();
-    for feature_level in [4, 5] {
-        let config = DevConfig { nodes: 1, replicas: 1, feature_level, template: with_port(), ..DevConfig::default() };
-        let cluster = Cluster::of(DevConfig { base_port: 0, http_port: 0, ..config }, None).await;
-        let caller = &Caller::of(cluster.dev.etcd_addresses()[0]);
-        let [holder, other] = [grant(caller, 600).await, grant(caller, 600).await];
-        let key = lock(caller, holder).await.unwrap().unwrap().key;
-        let keys = async || caller.read(range("l/", "l0")).await.unwrap().count;
-        let leaving = lock(caller, other);
-        eventually("the other client waits", async || (keys().await == 2).then_some(())).await;
-        for tries in 0..60 {
-            let repeated = lock(caller, holder);
-            sleep(Duration::from_micros(tries % 20 * 300)).await;
-            repeated.abort();
-        }
-        leaving.abort();
-        eventually("the other client has left", async || (keys().await == 1).then_some(())).await;
-        assert_eq!(caller.read(range("l/", "l0")).await.unwrap().kvs[0].key, key);
+    let (_cluster, callers) = start(1).await;
+    let caller = &callers[0];
+    let [holder, other] = [grant(caller, 600).await, grant(caller, 600).await];
+    let key = lock(caller, holder).await.unwrap().unwrap().key;
+    let keys = async || caller.read(range("l/", "l0")).await.unwrap().count;
+    let leaving = lock(caller, other);
+    eventually("the other client waits", async || (keys().await == 2).then_some(())).await;
+    for tries in 0..60 {
+        let repeated = lock(caller, holder);
+        sleep(Duration::from_micros(tries % 20 * 300)).await;
+        repeated.abort();
     }
+    leaving.abort();
+    eventually("the other client has left", async || (keys().await == 1).then_some(())).await;
+    assert_eq!(caller.read(range("l/", "l0")).await.unwrap().kvs[0].key, key);
+}
+
+/// The test sends the two requests with which a call without a ticket creates its key, and removes it when its client leaves.
+#[tokio::test(start_paused = true)]
+async fn a_call_without_a_ticket_cannot_remove_its_key_once_another_call_has_won_with_it() {
+    let _time = virtual_time();
+    let (_cluster, callers) = start(1).await;
+    let caller = &callers[0];
+    let [holder, other] = [grant(caller, 600).await, grant(caller, 600).await];
+    let key = bytes(&format!("l/{holder:x}"));
+    let put = Op::RequestPut(pb::PutRequest { key: key.clone(), lease: holder, prev_kv: true, ..Default::default() });
+    let creation = pb::TxnRequest { success: vec![pb::RequestOp { request: Some(put) }], ..Default::default() };
+    let created = caller.call::<pb::TxnResponse>(Method::Txn, creation).await.unwrap().header.unwrap().revision;
+
+    assert_eq!(lock(caller, holder).await.unwrap().unwrap().key, key);
+    let waiting = lock(caller, other);
+    until_versions(caller, &[2, 1]).await;
+
+    let is_unchanged = pb::Compare {
+        key: key.clone(),
+        target: CompareTarget::Mod.into(),
+        target_union: Some(TargetUnion::ModRevision(created)),
+        ..Default::default()
+    };
+    let delete = Op::RequestDeleteRange(pb::DeleteRangeRequest { key: key.clone(), ..Default::default() });
+    let success = vec![pb::RequestOp { request: Some(delete) }];
+    let removal = pb::TxnRequest { compare: vec![is_unchanged], success, ..Default::default() };
+    assert!(!caller.call::<pb::TxnResponse>(Method::Txn, removal).await.unwrap().succeeded);
+    assert!(!waiting.is_finished());
+
+    caller.call::<pb::HeaderResponse>(Method::Unlock, pb::UnlockRequest { key }).await.unwrap();
+    assert_eq!(waiting.await.unwrap().unwrap().key, format!("l/{other:x}"));
 }
 
 mod real_clock {

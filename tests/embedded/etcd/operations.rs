@@ -2,7 +2,7 @@
 
 use super::{
     beside::post,
-    support::{Caller, bytes, on_disk, range, start, with_port},
+    support::{Caller, bytes, on_disk, range, start},
 };
 use crate::{
     ports::access::add,
@@ -16,10 +16,9 @@ use meridian::{
         pb::{self, watch_request::RequestUnion},
     },
     proto::v1::{self, Right},
-    server::dev::DevConfig,
 };
 use tempfile::TempDir;
-use tonic::{Code, Status};
+use tonic::Status;
 
 pub(super) fn is<T: std::fmt::Debug>(result: Result<T, Status>, fault: &Fault) {
     let status = result.unwrap_err();
@@ -35,20 +34,9 @@ pub(super) async fn grant(caller: &Caller, ttl: i64) -> i64 {
 }
 
 #[tokio::test(start_paused = true)]
-async fn before_the_upgrade_a_node_without_a_replica_passes_only_requests_on() {
+async fn only_nodes_with_a_replica_are_members_but_all_are_ready() {
     let _time = virtual_time();
-    let config = DevConfig {
-        nodes: 4,
-        base_port: 0,
-        http_port: 0,
-        feature_level: 3,
-        template: with_port(),
-        ..DevConfig::default()
-    };
-    let cluster = Cluster::of(config, None).await;
-    let callers: Vec<_> = cluster.dev.etcd_addresses().into_iter().map(Caller::of).collect();
-    let named = v1::CreateKeyspaceRequest { name: "_etcd.a".into(), ..Default::default() };
-    assert!(cluster.admin(0).await.create_keyspace(named).await.unwrap_err().message().contains("cluster upgrade"));
+    let (cluster, callers) = start(4).await;
     for (count, caller) in (1..).zip(&callers) {
         caller.put(&count.to_string(), "", 0).await.unwrap();
         assert_eq!(caller.read(range("\0", "\0")).await.unwrap().count, count);
@@ -59,27 +47,12 @@ async fn before_the_upgrade_a_node_without_a_replica_passes_only_requests_on() {
     for (index, (caller, address)) in callers.iter().zip(cluster.dev.etcd_addresses()).enumerate() {
         let status = caller.call::<pb::StatusResponse>(Method::Status, pb::Empty {}).await.unwrap();
         assert_eq!(status.header.unwrap().member_id, cluster.id_of(index));
-        match (
-            members.iter().find(|member| member.id == cluster.id_of(index)),
-            caller.watch(watch_of("1", "", 1)).await,
-        ) {
-            (Some(member), Ok(_)) => assert_eq!(member.client_ur_ls, [format!("http://{address}")]),
-            (None, Err(status)) => {
-                assert!(status.code() == Code::Unavailable && status.message().contains("no replica"))
-            }
-            (member, _) => panic!("only members have watches: {member:?}"),
+        if let Some(member) = members.iter().find(|member| member.id == cluster.id_of(index)) {
+            assert_eq!(member.client_ur_ls, [format!("http://{address}")]);
         }
-        let is_member = members.iter().any(|member| member.id == cluster.id_of(index));
-        assert_eq!(post(address, "/readyz", "", "").await.0, if is_member { 200 } else { 503 });
+        caller.watch(watch_of("1", "", 1)).await.unwrap();
+        assert_eq!(post(address, "/readyz", "", "").await.0, 200);
         assert_eq!(post(address, "/health", "", "").await.0, 200);
-    }
-    for index in 0..4 {
-        eventually("each node names the refused watch", async || {
-            let node = cluster.dev.node(index)?.node()?;
-            let warnings = meridian::node::diagnose(&node, &Default::default()).warnings();
-            warnings.iter().any(|warning| warning.contains("has refused watches")).then_some(())
-        })
-        .await;
     }
 }
 
@@ -226,15 +199,6 @@ async fn a_dropped_store_is_not_replaced_by_an_empty_one() {
     assert!(admin.restore_keyspace(restore("other")).await.unwrap_err().message().contains("only be restored as"));
     admin.restore_keyspace(restore("_etcd")).await.unwrap();
     assert_eq!(callers[0].put("a", "2", 0).await.unwrap(), 3);
-}
-
-#[tokio::test(start_paused = true)]
-async fn the_port_waits_for_the_feature_level() {
-    let _time = virtual_time();
-    let config = DevConfig { nodes: 1, replicas: 1, feature_level: 2, template: with_port(), ..DevConfig::default() };
-    let cluster = Cluster::of(config, None).await;
-    let refused = Caller::of(cluster.dev.etcd_addresses()[0]).put("a", "1", 0).await.unwrap_err();
-    assert!(refused.code() == Code::Unavailable && refused.message().contains("meridian cluster upgrade"), "{refused}");
 }
 
 #[tokio::test(start_paused = true)]

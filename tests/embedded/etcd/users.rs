@@ -45,11 +45,11 @@ struct Stores {
 }
 
 impl Stores {
-    async fn start(feature_level: u32) -> Self {
+    async fn start() -> Self {
         let etcd_listen = ["", "=a", "=b"].map(|store| format!("127.0.0.1:0{store}").parse().unwrap()).into();
         // Without messages of progress, an idle stream has nothing to send.
         let template = NodeConfig { etcd_listen, ..NodeConfig::default() };
-        let config = DevConfig { nodes: 1, replicas: 1, feature_level, template, ..DevConfig::default() };
+        let config = DevConfig { nodes: 1, replicas: 1, template, ..DevConfig::default() };
         let cluster = Cluster::of(config, None).await;
         for store in [A, B] {
             cluster.create_split(store, &[], 1).await;
@@ -93,6 +93,12 @@ async fn set(
     change(&mut etcd);
     let request = v1::SetUserRequest { name: name.into(), was: user.version, user: Some(user), anyway: false };
     client.admin().set_etcd_user(request, Some(etcd)).await.map(drop)
+}
+
+/// Adds a role that names no store, as the state of an old cluster or an old backup has it.
+async fn add_shared_role(client: &Client, name: &str, permissions: Vec<v1::EtcdPermission>) {
+    let role = Some(v1::EtcdRole { permissions, ..Default::default() });
+    client.admin().set_etcd_role(v1::SetEtcdRoleRequest { name: name.into(), role, was: 0 }).await.unwrap();
 }
 
 fn named(name: &str) -> pb::NameRequest {
@@ -163,7 +169,7 @@ impl Caller {
 #[tokio::test(start_paused = true)]
 async fn one_script_gives_each_store_its_own_role() {
     let _time = virtual_time();
-    let stores = Stores::start(0).await;
+    let stores = Stores::start().await;
     let Stores { a, b, common, .. } = &stores;
     let of_a = a.set_up("of-a", "k").await;
     let of_b = b.set_up("of-b", "k").await;
@@ -189,7 +195,7 @@ async fn one_script_gives_each_store_its_own_role() {
 #[tokio::test(start_paused = true)]
 async fn root_stays_at_the_store_that_has_granted_it() {
     let _time = virtual_time();
-    let stores = Stores::start(0).await;
+    let stores = Stores::start().await;
     let Stores { a, b, client, .. } = &stores;
     let owner = stores.user("owner", &[(Right::Read, A, "")]).await;
     a.role(Method::UserGrantRole, "owner", "root").await.unwrap();
@@ -215,28 +221,27 @@ async fn root_stays_at_the_store_that_has_granted_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn before_the_upgrade_calls_that_would_cross_stores_are_refused() {
+async fn a_shared_role_that_one_store_uses_is_closed_to_the_others() {
     let _time = virtual_time();
-    let stores = Stores::start(4).await;
+    let stores = Stores::start().await;
     let Stores { a, b, client, .. } = &stores;
-    let of_a = a.set_up("of-a", "k").await;
+    let key =
+        v1::EtcdPermission { right: Right::Write.into(), keyspace: A.into(), start: "k".into(), end: "k\0".into() };
+    add_shared_role(client, "app", vec![key]).await;
+    add_shared_role(client, "empty", Vec::new()).await;
+    let of_a = a.add_user("of-a").await;
     let of_b = b.add_user("of-b").await;
-    let upgrade = "run `meridian cluster upgrade`";
-    is(b.send(Method::RoleAdd, named("app")).await, &Fault::ROLE_EXISTS);
-    refused_with(b.permit("app", Type::Read, "k").await, upgrade);
-    refused_with(b.role(Method::UserGrantRole, "of-b", "app").await, upgrade);
-    refused_with(b.send(Method::RoleDelete, named("app")).await, upgrade);
-    refused_with(b.role(Method::UserGrantRole, "of-a", "root").await, upgrade);
-    // The same in the other order: first the users, then the permissions.
-    b.send(Method::RoleAdd, named("empty")).await.unwrap();
-    b.role(Method::UserGrantRole, "of-b", "empty").await.unwrap();
-    refused_with(a.permit("empty", Type::Read, "k").await, upgrade);
-    b.role(Method::UserGrantRole, "of-b", "root").await.unwrap();
-    let moved = set(client, "of-b", |etcd| etcd.keyspace = A.into()).await;
-    let renamed = set(client, "of-b", |etcd| etcd.common_names = Some(Default::default())).await;
-    assert_eq!([moved, renamed].map(|refused| refused.unwrap_err().kind()), [ErrorKind::VersionMismatch; 2]);
+    set(client, "of-a", |etcd| etcd.roles = vec!["app".into()]).await.unwrap();
+    set(client, "of-b", |etcd| etcd.roles = vec!["empty".into(), "root".into()]).await.unwrap();
+    assert_eq!(stores.writes(&of_a, "k").await, [true, false]);
 
-    client.admin().raise_feature_level(false).await.unwrap();
+    // A role belongs to the store of its permissions or, if it has none, to that of its users.
+    is(b.permit("app", Type::Read, "k").await, &Fault::ROLE_NOT_FOUND);
+    is(b.role(Method::UserGrantRole, "of-b", "app").await, &Fault::ROLE_NOT_FOUND);
+    is(b.send(Method::RoleDelete, named("app")).await, &Fault::ROLE_NOT_FOUND);
+    is(a.permit("empty", Type::Read, "k").await, &Fault::ROLE_NOT_FOUND);
+
+    // The name is free in the other store, and the role keeps its store when it loses its last permission.
     b.send(Method::RoleAdd, named("app")).await.unwrap();
     a.forbid("app", "k").await;
     a.permit("app", Type::Readwrite, "l").await.unwrap();
@@ -247,18 +252,16 @@ async fn before_the_upgrade_calls_that_would_cross_stores_are_refused() {
 #[tokio::test(start_paused = true)]
 async fn records_that_cross_stores_keep_their_rights_until_the_doctors_advice_is_taken() {
     let _time = virtual_time();
-    let stores = Stores::start(4).await;
+    let stores = Stores::start().await;
     let Stores { a, b, common, client, .. } = &stores;
     // These are the records that release 0.4 has stored.
     let permission =
         |store: &str| v1::EtcdPermission { right: Right::Write.into(), keyspace: store.into(), ..Default::default() };
-    let role = Some(v1::EtcdRole { permissions: vec![permission(A), permission(B)], ..Default::default() });
-    client.admin().set_etcd_role(v1::SetEtcdRoleRequest { name: "app".into(), role, was: 0 }).await.unwrap();
+    add_shared_role(client, "app", vec![permission(A), permission(B)]).await;
     let of_a = a.add_user("of-a").await;
     set(client, "of-a", |etcd| etcd.roles = vec!["app".into()]).await.unwrap();
     let owner = stores.user("owner", &[(Right::Write, A, "")]).await;
     set(client, "owner", |etcd| etcd.roles = vec!["root".into()]).await.unwrap();
-    client.admin().raise_feature_level(false).await.unwrap();
     set(client, "owner", |etcd| etcd.common_names = Some(Default::default())).await.unwrap();
 
     assert_eq!(stores.writes(&of_a, "k").await, [true, true]);
@@ -286,7 +289,7 @@ async fn records_that_cross_stores_keep_their_rights_until_the_doctors_advice_is
 #[tokio::test(start_paused = true)]
 async fn restored_users_get_no_role_of_another_store() {
     let _time = virtual_time();
-    let (source, copy) = tokio::join!(Stores::start(0), Stores::start(0));
+    let (source, copy) = tokio::join!(Stores::start(), Stores::start());
     let of_a = source.a.set_up("of-a", "saved").await;
     let of_b = source.b.set_up("of-b", "saved").await;
     let names = Some(v1::CommonNames { names: vec!["system:etcd-client".into()] });
@@ -315,7 +318,7 @@ async fn restored_users_get_no_role_of_another_store() {
 #[tokio::test(start_paused = true)]
 async fn an_open_stream_of_watches_follows_its_users_rights() {
     let _time = virtual_time();
-    let stores = Stores::start(0).await;
+    let stores = Stores::start().await;
     let a = &stores.a;
     let app = a.set_up("app", "one").await;
     let mut watching = app.watch(watch_of("one", "", 0)).await.unwrap();
@@ -336,7 +339,7 @@ async fn an_open_stream_of_watches_follows_its_users_rights() {
 #[tokio::test(start_paused = true)]
 async fn idle_streams_and_waiting_locks_end_when_their_user_gets_another_store() {
     let _time = virtual_time();
-    let stores = Stores::start(0).await;
+    let stores = Stores::start().await;
     let Stores { a, client, .. } = &stores;
     let app = stores.user("app", &[(Right::Write, A, ""), (Right::Write, B, "")]).await;
     set(client, "app", |etcd| etcd.keyspace = A.into()).await.unwrap();
@@ -374,7 +377,7 @@ async fn idle_streams_and_waiting_locks_end_when_their_user_gets_another_store()
 #[tokio::test(start_paused = true)]
 async fn each_renewal_is_checked_against_the_rights_of_its_time() {
     let _time = virtual_time();
-    let stores = Stores::start(0).await;
+    let stores = Stores::start().await;
     let a = &stores.a;
     let app = a.set_up("app", "one").await;
     let lease = grant(&app, 600).await;
@@ -391,7 +394,7 @@ async fn each_renewal_is_checked_against_the_rights_of_its_time() {
 #[tokio::test(start_paused = true)]
 async fn changes_of_one_record_at_the_same_time_all_succeed() {
     let _time = virtual_time();
-    let stores = Stores::start(0).await;
+    let stores = Stores::start().await;
     let a = &stores.a;
     a.set_up("app", "k").await;
     let change = async |number: u32| {
@@ -407,7 +410,7 @@ async fn changes_of_one_record_at_the_same_time_all_succeed() {
 #[tokio::test(start_paused = true)]
 async fn users_without_permissions_get_what_etcd_gives_them_but_only_at_their_store() {
     let _time = virtual_time();
-    let stores = Stores::start(0).await;
+    let stores = Stores::start().await;
     let Stores { a, b, .. } = &stores;
     let idle = a.add_user("idle").await;
     let reader = stores.user("reader", &[(Right::Read, A, "")]).await.at(a);
@@ -432,7 +435,7 @@ async fn users_without_permissions_get_what_etcd_gives_them_but_only_at_their_st
 #[tokio::test(start_paused = true)]
 async fn root_permissions_and_passwords_have_etcds_rules() {
     let _time = virtual_time();
-    let stores = Stores::start(0).await;
+    let stores = Stores::start().await;
     let a = &stores.a;
     let root = stores.user("root", &[(Right::Admin, "*", "")]).await.at(a);
     root.send(Method::RoleAdd, named("root")).await.unwrap();
@@ -459,7 +462,7 @@ async fn root_permissions_and_passwords_have_etcds_rules() {
 #[tokio::test(start_paused = true)]
 async fn a_revoked_or_mistyped_login_does_not_go_on_in_the_default_store() {
     let _time = virtual_time();
-    let stores = Stores::start(0).await;
+    let stores = Stores::start().await;
     let Stores { a, common, cluster, .. } = &stores;
     let log_in = async |port: &Caller, name| port.log_in(name, "any").await.map(drop);
     stores.user("shop", &[(Right::Write, "default", "")]).await;
@@ -570,7 +573,7 @@ async fn a_common_name_stands_for_one_user_and_for_nobody_once_it_is_revoked() {
 #[tokio::test(start_paused = true)]
 async fn an_unknown_login_keeps_a_default_store_that_is_in_use() {
     let _time = virtual_time();
-    let stores = Stores::start(0).await;
+    let stores = Stores::start().await;
     let Stores { a, common, client, .. } = &stores;
     let log_in = async |name| common.log_in(name, "any").await.map(drop);
     a.add_user("tenant").await;
@@ -616,7 +619,7 @@ async fn a_mistyped_certificate_gets_no_empty_default_store() {
 #[tokio::test(start_paused = true)]
 async fn the_root_of_a_store_manages_its_users_and_roles_and_no_others() {
     let _time = virtual_time();
-    let stores = Stores::start(0).await;
+    let stores = Stores::start().await;
     let Stores { a, b, client, .. } = &stores;
     let root = a.add_user("root-a").await;
     is(root.send(Method::RoleAdd, named("app")).await, &Fault::DENIED);
@@ -663,7 +666,7 @@ async fn the_root_of_a_store_manages_its_users_and_roles_and_no_others() {
 #[tokio::test(start_paused = true)]
 async fn the_root_of_a_store_leaves_room_for_the_users_of_others() {
     let _time = virtual_time();
-    let stores = Stores::start(0).await;
+    let stores = Stores::start().await;
     let root = stores.a.add_user("root").await;
     stores.a.role(Method::UserGrantRole, "root", "root").await.unwrap();
     let options = Some(pb::password_request::Options { no_password: true });

@@ -8,7 +8,6 @@ use meridian::{
     client::Client,
     env::net,
     proto::v1::{self, Right},
-    server::dev::DevConfig,
     tls::{Certificates, NODE_NAME, Paths, Stream},
 };
 use serde_json::{Value, json};
@@ -393,16 +392,4 @@ async fn folders_and_counts_show_only_what_a_scan_may_read() {
         }
     }
     assert_eq!(browser.call("Folder", &below("mine/")).await.json()["children"][0]["rows"], 2);
-}
-
-#[tokio::test(start_paused = true)]
-async fn before_the_upgrade_rows_are_listed_and_folders_say_what_they_need() {
-    let _time = virtual_time();
-    let cluster = Cluster::of(DevConfig { feature_level: 5, ..DevConfig::default() }, None).await;
-    cluster.client().await.keyspace("default").put("a/1", "v").await.unwrap();
-    let browser = Browser::new(cluster.dev.http_addresses()[0]);
-    let first_page = json!({ "offset": 0, "delimiter": hex("/") });
-    assert_eq!(browser.call("Scan", &first_page).await.json()["rows"][0]["key"]["text"], "a/1");
-    assert_eq!(browser.call("Count", &first_page).await.json()["offset_max"], 0);
-    assert!(browser.call("Folder", &first_page).await.body.contains("needs feature level 6"));
 }

@@ -9,7 +9,6 @@ use meridian::{
         stream::HEARTBEATS_HEADER,
         v1::{self, batch_item, request},
     },
-    server::dev::DevConfig,
 };
 use tokio::time::timeout;
 
@@ -81,24 +80,19 @@ async fn a_follower_lets_no_waiter_pass_the_queue_of_a_lock() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_increment_with_a_ttl_needs_the_feature_level_in_one_partition_and_in_several() {
+async fn an_increment_sets_its_ttl_in_one_partition_and_in_several() {
     let _time = virtual_time();
-    let cluster =
-        Cluster::of(DevConfig { nodes: 1, replicas: 1, feature_level: 4, ..DevConfig::default() }, None).await;
+    let cluster = Cluster::start(1, 1).await;
     cluster.create_split("rows", &["m"], 1).await;
     let count = |key| v1::IncrementRequest { ttl_ms: 3_600_000, ..increment("rows", key, 1) };
     let items = ["a", "z"].map(|key| v1::BatchItem { op: Some(batch_item::Op::Increment(count(key))) }).into();
     let both = v1::BatchRequest { keyspace: "rows".into(), items, atomic: true, ..Default::default() };
     let mut kv = cluster.kv(0).await;
-    assert_eq!(kind_of(kv.increment(count("a")).await), ErrorKind::VersionMismatch);
-    assert_eq!(kind_of(kv.write(both.clone()).await), ErrorKind::VersionMismatch);
-
-    cluster.admin(0).await.raise_feature_level(v1::RaiseFeatureLevelRequest::default()).await.unwrap();
-    let mut topology = cluster.topology(0).await;
-    let endpoints = topology.list_endpoints(v1::ListEndpointsRequest {}).await.unwrap().into_inner();
-    assert!(endpoints.feature_level >= 5);
+    kv.increment(count("b")).await.unwrap();
     kv.write(both).await.unwrap();
-    assert_ne!(kv.get(get("rows", "z", None)).await.unwrap().into_inner().row.unwrap().expires, 0);
+    for key in ["a", "b", "z"] {
+        assert_ne!(kv.get(get("rows", key, None)).await.unwrap().into_inner().row.unwrap().expires, 0, "{key}");
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -377,23 +377,16 @@ fn batch(keyspace: &str, keys: &[&str], atomic: bool) -> v1::BatchRequest {
 }
 
 #[tokio::test(start_paused = true)]
-async fn below_feature_level_3_an_atomic_batch_over_two_partitions_is_refused_and_applies_nothing() {
+async fn a_batch_applies_all_items_unless_it_is_atomic_and_a_condition_fails() {
     let _time = virtual_time();
-    let config = meridian::server::dev::DevConfig { feature_level: 2, ..Default::default() };
-    let cluster = Cluster::of(config, None).await;
+    let cluster = Cluster::start(3, 3).await;
     let mut kv = cluster.kv(0).await;
     cluster.create_split("two", &["m"], 3).await;
-    let refused = refusal(kv.write(batch("two", &["a", "b", "z"], true)).await);
-    assert_not_applied(&refused, ErrorKind::CrossPartition);
-    let split = refused.metadata.iter().find(|(name, _)| name == "split").map(|(_, split)| split.clone()).unwrap();
-    for partition in cluster.partitions("two").await {
-        assert!(split.contains(&partition.id.to_string()), "partition {} is not in {split}", partition.id);
-    }
-    assert!(pages(&mut kv, scan("two", None)).await.unwrap()[0].rows.is_empty());
     assert!(kv.write(batch("two", &["a", "b"], true)).await.unwrap().into_inner().applied);
+    assert!(kv.write(batch("two", &["b", "y"], true)).await.unwrap().into_inner().applied);
     assert!(kv.write(batch("two", &["c", "z"], false)).await.unwrap().into_inner().applied);
     let all = pages(&mut kv, scan("two", None)).await.unwrap();
-    assert_eq!(keys_of(&all), ["a", "b", "c", "z"]);
+    assert_eq!(keys_of(&all), ["a", "b", "c", "y", "z"]);
     // If one condition is not met, an atomic batch applies nothing.
     let two = cluster.client().await.keyspace("two");
     let unmet = two.batch().put("d", "v").put_when("a", meridian::client::Expected::Absent, "v").atomic().await;

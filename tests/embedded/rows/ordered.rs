@@ -1,10 +1,10 @@
 //! Ordered watches, and what builds on them: mirrors, and backups that follow changes.
 
 use crate::support::{Cluster, PATIENCE, eventually, put, text, virtual_time};
-use futures_util::{FutureExt as _, future::join};
+use futures_util::FutureExt as _;
 use meridian::{
     backup::{self, Connected, CreateOptions, FollowOptions, Report, Rows, Target, Timeline},
-    client::{Client, ErrorKind, Event, Events, Keyspace, Mirror, Row, Time},
+    client::{Client, Event, Events, Keyspace, Mirror, Row, Time},
     env::Scope,
     key::{Span, version_at},
     node::config::{BudgetSettings, NodeConfig},
@@ -92,20 +92,6 @@ async fn a_transaction_of_several_pages_comes_together() {
     let mut rest = rows.watch(..).ordered().from(events.token().unwrap()).events();
     kv.put(put("two", "z", "")).await.unwrap();
     assert_eq!((group(&mut rest).await.len(), group(&mut rest).await.len()), (2, 1));
-}
-
-#[tokio::test(start_paused = true)]
-async fn order_needs_the_feature_level() {
-    let _time = virtual_time();
-    let config = DevConfig { nodes: 1, replicas: 1, feature_level: 2, ..DevConfig::default() };
-    let cluster = Cluster::of(config, None).await;
-    let client = cluster.client().await;
-    let watch = client.keyspace("default").watch(..);
-    watch.clone().events().started().await.unwrap();
-    let errors = join(watch.clone().ordered().events().started(), client.mirror(watch)).await;
-    for error in [errors.0.unwrap_err(), errors.1.unwrap_err()] {
-        assert!(error.kind() == ErrorKind::VersionMismatch && error.message().contains("in order"), "{error}");
-    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,10 +1,9 @@
 //! Scans with an offset or a delimiter, and what short scans read and check.
 
-use crate::support::{Cluster, keys_of, level, pages, refusal, scan, text, virtual_time};
+use crate::support::{Cluster, keys_of, pages, refusal, scan, text, virtual_time};
 use meridian::{
     client::{Client, ErrorKind, Keyspace, RawKeys, Scan},
-    proto::v1::{self, request},
-    server::dev::DevConfig,
+    proto::v1,
 };
 
 /// Ten folders of 60 rows.
@@ -143,34 +142,4 @@ async fn fields_that_exclude_an_offset_or_a_delimiter_are_refused() {
     for scan in [rows.scan(..).offset(1), rows.scan(..).delimiter("/")] {
         assert_eq!(scan.split(2).await.unwrap_err().kind(), ErrorKind::InvalidField);
     }
-}
-
-#[tokio::test(start_paused = true)]
-async fn offsets_and_delimiters_are_refused_until_the_cluster_is_upgraded() {
-    let _time = virtual_time();
-    let cluster = Cluster::of(DevConfig { feature_level: 5, ..DevConfig::default() }, None).await;
-    let client = cluster.client().await;
-    let rows = client.keyspace("default");
-    fill(&rows).await;
-    let partition = cluster.led("default").await.id;
-    let plain = v1::ScanRequest { limit: Some(1), options: level(v1::Consistency::Lease), ..Default::default() };
-    for request in
-        [v1::ScanRequest { offset: 1, ..plain.clone() }, v1::ScanRequest { delimiter: "/".into(), ..plain.clone() }]
-    {
-        let error = refusal(cluster.kv(0).await.scan(request.clone()).await);
-        assert!(
-            error.kind() == ErrorKind::VersionMismatch && error.message.contains("needs feature level 6"),
-            "{error}"
-        );
-        let routed = cluster.pipe(0).await.send(partition, request::Op::Scan(request)).await;
-        assert_eq!(routed.unwrap_err().reason, "VERSION_MISMATCH");
-    }
-    assert_eq!(rows.scan(..).offset(1).await.unwrap_err().kind(), ErrorKind::VersionMismatch);
-    for node in 0..3 {
-        assert_eq!(keys_of(&pages(&mut cluster.kv(node).await, plain.clone()).await.unwrap()), ["a"]);
-    }
-    let upgrade =
-        async || client.admin().raise_feature_level(false).await.ok().filter(|reply| reply.feature_level >= 6);
-    crate::support::eventually("the upgrade", upgrade).await;
-    assert_eq!(keys(rows.scan(..).offset(601)).await, ["z"]);
 }

@@ -2,7 +2,7 @@
 
 use crate::support::{Cluster, Metrics, PATIENCE, eventually, kind_of, put, refusal, text, virtual_time};
 use bytes::Bytes;
-use futures_util::{StreamExt as _, TryStreamExt as _};
+use futures_util::TryStreamExt as _;
 use meridian::{
     client::{ErrorKind, Event, Events, Keyspace},
     node::config::{BudgetSettings, NodeConfig},
@@ -237,16 +237,6 @@ async fn plain_grpc_clients_watch_through_any_node_and_continue_by_their_token()
     assert_eq!(kind_of(kv.watch_rows(unknown).await), ErrorKind::KeyspaceUnknown);
     let damaged = v1::WatchRowsRequest { token: Bytes::from_static(b"no"), ..Default::default() };
     assert_eq!(refusal(kv.watch_rows(damaged).await).field, "token");
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_watch_needs_the_feature_level() {
-    let _time = virtual_time();
-    let config = DevConfig { nodes: 1, replicas: 1, feature_level: 1, ..DevConfig::default() };
-    let cluster = Cluster::of(config, None).await;
-    let error = cluster.client().await.keyspace("default").watch(..).events().next().await.unwrap().unwrap_err();
-    assert_eq!(error.kind(), ErrorKind::VersionMismatch);
-    assert!(error.message().contains("meridian cluster upgrade"), "{error}");
 }
 
 /// Whether an integer keyspace can be watched, and a range of it.

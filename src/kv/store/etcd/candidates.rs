@@ -3,8 +3,8 @@
 //! A call that ends without winning must remove its key. But a client may call twice with one lease, and the other call may hold the
 //! lock with that key. So the row has the ticket of the only call that may remove it. A ticket changes no revision and makes no event.
 //!
-//! A call from below feature level 5 has no ticket, and may remove a key that it has created. So the reply tells whether that can be
-//! ruled out ([`Candidacy::COUNT_IF_GUARDED`]). A replica cannot rule it out for keys that it has from a snapshot.
+//! Old logs have keys of calls without a ticket. Such a call may still wait, and remove the key that it has created. So the reply tells
+//! whether that can be ruled out ([`Candidacy::COUNT_IF_GUARDED`]). A replica cannot rule it out for keys that it has from a snapshot.
 //!
 //! Invariant: once a call has found its key to be the oldest, no other call has the ticket.
 

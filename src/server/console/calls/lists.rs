@@ -7,7 +7,6 @@ use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
 use meridian_base::{
     error::{Error, ErrorKind},
-    feature::Level,
     key::Layout,
 };
 use meridian_client::query;
@@ -73,13 +72,9 @@ impl Asked<'_> {
         }
     }
 
-    /// The number of rows, and the largest offset of a page. Below feature level 6 there are no offsets, and no number,
-    /// because older nodes read all rows to count them.
+    /// The number of rows, and the largest offset of a page.
     pub(super) async fn count(&self) -> Result<Value, Error> {
         let map = self.process.running()?.responder.node().routing().map();
-        if map.feature_level() < Level::SIXTH {
-            return Ok(json!({ "rows": null, "offset_max": 0 }));
-        }
         let rows = self.count_rows(self.bytes("prefix")?).await?;
         let keyspace = map.keyspace_by_name(query::keyspace_name(self.text("keyspace")));
         let is_hashed = keyspace.is_some_and(|keyspace| keyspace.layout == Layout::Hashed);

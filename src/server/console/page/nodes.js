@@ -12,7 +12,7 @@ const BUDGETS = {
 /** A budget is shown when a quarter of it is used. */
 const matters = ({ name, used, limit }) => BUDGETS[name] && limit > 0 && used >= limit / 4;
 
-/** What the memory is used for. Nodes before 0.6 do not tell. */
+/** What the memory is used for. */
 function uses(memory) {
   const parts = (memory ?? []).filter(([, used]) => used > 0);
   const sum = parts.reduce((all, [, used]) => all + used, 0);

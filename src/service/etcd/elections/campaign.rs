@@ -55,7 +55,7 @@ async fn look(caller: &Arc<dyn Caller>, own: &mut Candidate) -> Result<Won, Faul
     let Some(Response::ResponseRange(mut found)) = responses.pop().and_then(|op| op.response) else {
         return Err(EXPIRED);
     };
-    let Some(before) = found.kvs.pop() else { return own.confirm(header).await };
+    let Some(before) = found.kvs.pop() else { return own.confirm().await };
     let both = vec![(before.key, Bytes::new()), (own.asked.key(), Bytes::new())];
     next_events(&mut watch(caller, both, header).await?).await;
     Ok(None)

@@ -10,7 +10,7 @@ use super::{
 use crate::etcd::{
     forwarding::Call,
     relay::{self, Ask, CheckedRequest, OpenWatch, Outlets},
-    replica::{Replica, members_of, not_open, store_of},
+    replica::{Replica, not_open, store_of},
     service::{Etcd, fault_after_retries},
 };
 use futures_util::{
@@ -68,11 +68,6 @@ impl Etcd {
         if let Some(replica) = self.own_replica() {
             return self.watch_here(replica, requests, StreamOptions { member, requires_leader, progress_every });
         }
-        // A member may only be opening its replica.
-        if self.check_relays().is_err() && !members_of(&self.node, &self.name).contains(&member) {
-            self.node.note_refused_watch();
-        }
-        self.check_relays()?;
         // After `no leader`, the Go client gives its watches up. After other errors it resumes them.
         let etcd = Arc::clone(&self);
         let explain = move |fault| {
