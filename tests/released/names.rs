@@ -19,6 +19,9 @@ use std::{
     str::FromStr,
 };
 
+/// Findings of the last release that are gone on purpose. This one occurred only below feature level 4.
+const REMOVED_FINDINGS: [&str; 1] = ["etcd_watches_refused"];
+
 /// A line of `metrics.txt` has the name of a metric. If every node shows the metric, its type and its labels follow.
 #[tokio::test]
 async fn metrics_keep_their_names_types_and_labels() {
@@ -66,7 +69,7 @@ fn findings_and_alerts_keep_their_names() {
         assert!(lines.lines().count() > 20, "the list is read");
         lines
     };
-    for finding in list("findings.txt").lines() {
+    for finding in list("findings.txt").lines().filter(|finding| !REMOVED_FINDINGS.contains(finding)) {
         assert!(Kind::ALL.iter().any(|kind| kind.name() == finding), "the finding {finding} is gone");
     }
     for alert in list("alerts.txt").lines() {
