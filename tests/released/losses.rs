@@ -4,7 +4,7 @@
 //! below `m`. Both partitions began empty, and wait for a restore. `emptied/backup` is of a cluster with the same rows.
 //!
 //! The folder `old-copies` has a fourth cluster, without one of its nodes. Its keyspace `resumed` has continued from an old copy. Of the
-//! keyspace `kept`, only the old copy of n1 is left.
+//! keyspace `kept`, only the old copy of n1 is left. In `old-halves`, a recovery has split a partition for the old copies of two nodes.
 
 use super::{
     commands::{NewNode, eventually_succeeds, has_fields_of, json_lines, stdout_of},
@@ -169,5 +169,20 @@ async fn old_copies_are_kept_and_recovered() {
         let mut marked = Vec::from_iter(incomplete.iter().map(|one| &*one.name));
         marked.sort_unstable();
         assert_eq!(marked, ["kept", "resumed"]);
+    }
+}
+
+#[tokio::test]
+async fn a_partition_that_a_recovery_has_split_keeps_both_halves() {
+    for name in since("0.8") {
+        let dir = tempfile::tempdir().unwrap();
+        copy(&release(name).join("old-halves"), dir.path());
+        let summary: Summary = serde_json::from_slice(&fs::read(dir.path().join("summary.json")).unwrap()).unwrap();
+        let nodes = Nodes::start(dir.path(), &summary, false);
+        let endpoints = nodes.addresses().join(",");
+
+        let rows = eventually_succeeds("kv scan --keyspace halves -o plain", &endpoints).await;
+        assert_eq!(rows, "a\tin-halves\nz\tin-halves\n");
+        assert_eq!(json_lines(&stdout_of("partition list --keyspace halves -o json", &endpoints)).len(), 2);
     }
 }

@@ -46,24 +46,24 @@ from meridian.v1 import admin_pb2, admin_pb2_grpc, kv_pb2, kv_pb2_grpc  # noqa: 
 
 
 class Cluster:
-    def __init__(self, binary):
+    def __init__(self, binary, size=NODES):
+        self.size = size
         self.settings = list(SETTINGS)
         self.unlisted = 0  # replicas of dropped keyspaces
         self.binary, self.dir = binary, pathlib.Path(tempfile.mkdtemp())
-        self.nodes = [None] * NODES
-        pairs = [(a, b) for a in range(NODES) for b in range(NODES) if a != b]
+        self.nodes = [None] * self.size
+        pairs = [(a, b) for a in range(self.size) for b in range(self.size) if a != b]
         self.taps = {(a, b): Tap(FIRST_PORT + b) for a, b in pairs}
 
     @staticmethod
     def address(index):
         return f"127.0.0.1:{FIRST_PORT + index}"
 
-    @staticmethod
-    def etcd_addresses():
-        return [f"127.0.0.1:{FIRST_ETCD_PORT + index}" for index in range(NODES)]
+    def etcd_addresses(self):
+        return [f"127.0.0.1:{FIRST_ETCD_PORT + index}" for index in range(self.size)]
 
     def start(self, index):
-        others = [other for other in range(NODES) if other != index]
+        others = [other for other in range(self.size) if other != index]
         words = [self.binary, "start", "--data", self.dir / f"node{index + 1}", "--listen", self.address(index),
                  "--http", "127.0.0.1:0"]
         # The first node forms the cluster alone.
@@ -74,13 +74,13 @@ class Cluster:
         # The first node writes no snapshots, so it keeps its whole log.
         for setting in (one for one in self.settings if not (index == 0 and one.startswith(("raft.log_", "raft.snapshot_")))):
             words += ["--set", setting]
-        words += ["--etcd-listen", self.etcd_addresses()[index], "--zone", ZONES[index]]
+        words += ["--etcd-listen", self.etcd_addresses()[index], "--zone", ZONES[index % len(ZONES)]]
         log = open(self.dir / f"node{index + 1}.log", "a")
         self.nodes[index] = subprocess.Popen(words, stdout=subprocess.DEVNULL, stderr=log)
 
     def form(self):
         # One after the other, so that n1 is in node1.
-        for index in range(NODES):
+        for index in range(self.size):
             self.start(index)
             time.sleep(1)
             if index == 0:
@@ -103,12 +103,12 @@ class Cluster:
     def summary(self, digests):
         """The fields of `Summary` in `nodes.rs`."""
         wall_ms = int(time.time() * 1_000)
-        addresses = [self.address(index) for index in range(NODES)]
+        addresses = [self.address(index) for index in range(self.size)]
         return dict(wall_ms=wall_ms, addresses=addresses, digests={str(key): digests[key] for key in sorted(digests)})
 
     def keep_data(self, to):
         shutil.rmtree(to, ignore_errors=True)
-        for index in range(NODES):
+        for index in range(self.size):
             keep(self.dir / f"node{index + 1}", to / f"node{index + 1}")
 
     def run(self, at, words):
@@ -124,7 +124,7 @@ class Cluster:
         return ran["stdout"]
 
     def partitions(self, keyspace):
-        at = next(index for index in range(NODES) if self.nodes[index])
+        at = next(index for index in range(self.size) if self.nodes[index])
         listed = self.ok(at, f"partition list --keyspace {keyspace} -o json").splitlines()
         return [json.loads(line) for line in listed]
 
@@ -139,12 +139,12 @@ class Cluster:
             time.sleep(0.1)
 
     def look(self):
-        running = [index for index in range(NODES) if self.nodes[index]]
+        running = [index for index in range(self.size) if self.nodes[index]]
         held = {}
         for index in running:
             status = self.run(index, "cluster status -o json")
             status = json.loads(status["stdout"] or "{}")
-            if not status.get("healthy") or status["nodes_alive"] < NODES:
+            if not status.get("healthy") or status["nodes_alive"] < self.size:
                 return f"node {index + 1}: {status}"
             with grpc.insecure_channel(self.address(index)) as channel:
                 told = node_pb2_grpc.InternodeStub(channel).Digests(node_pb2.DigestsRequest())
@@ -463,6 +463,7 @@ def record_emptied(binary, to):
 
 def record_old_copies(binary, to):
     losses.keep_old_copies(Cluster(binary), to / "old-copies")
+    losses.keep_old_halves(Cluster(binary, size=5), to / "old-halves")
 
 
 def record_repaired(binary, to):
@@ -473,7 +474,7 @@ def record_repaired(binary, to):
 
 
 def record_backups(binary, to):
-    etcd_address = Cluster.etcd_addresses()[0]
+    etcd_address = f"127.0.0.1:{FIRST_ETCD_PORT}"
     with new_node(binary, "--etcd-listen", etcd_address) as (address, _folder):
         backups.of_moments(binary, address, etcd_address, to / "backups")
     backups.of_stores(Cluster(binary), to / "backups")

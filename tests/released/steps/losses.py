@@ -161,5 +161,47 @@ def keep_old_copies(cluster: Any, to: Path) -> None:
     cluster.keep_data(to)
     shutil.rmtree(to / f"node{lost + 1}")
     (to / "frames.bin").write_bytes(frames_of_a_survey())
-    copies = {"partition": partition, "lost": lost, "recovered": recovered}
+    copies = {"partition": partition, "recovered": recovered}
     (to / "summary.json").write_text(json.dumps(cluster.summary({}) | copies, indent=2) + "\n")
+
+
+def hosts_of_halves(cluster: Any) -> list[set[int]]:
+    return [{replica["node"] - 1 for replica in partition["replicas"]} for partition in cluster.partitions("halves")]
+
+
+def separate_halves(cluster: Any) -> bool:
+    """Creates `halves` anew, with a row in each of two partitions. Returns whether these are on different nodes."""
+    cluster.run(0, "keyspace drop halves --now")
+    cluster.ok(0, "keyspace create halves --split-at m")
+    for key in "az":
+        cluster.ok(0, f"kv put {key} in-halves --keyspace halves")
+    cluster.healthy()
+    left, right = hosts_of_halves(cluster)
+    return left != right
+
+
+def keep_old_halves(cluster: Any, to: Path) -> None:
+    """Keeps three of five nodes. Two of them have missed the merge of `halves`, which a recovery has split again for their old copies."""
+    try:
+        cluster.form()
+        wait_until("the halves are on different nodes", lambda: separate_halves(cluster))
+        left, right = hosts_of_halves(cluster)
+        partition = cluster.partitions("halves")[0]["partition"]
+        away = [min(left - right), min(right - left)]
+        lost = left - set(away)
+        cluster.end(dict.fromkeys(away, signal.SIGTERM))
+
+        cluster.ok(min(lost), f"partition merge p{partition} --deadline 60s")
+        cluster.end(dict.fromkeys(lost, signal.SIGKILL))
+        for index in away:
+            cluster.start(index)
+        recovered = recover(cluster, away[0], partition)
+        assert "become a new partition, from an old copy" in " ".join(recovered["losses"]), recovered
+        wait_until("the rows are back", lambda: cluster.run(away[0], "kv count --keyspace halves -o plain")["stdout"] == "2\n")
+    finally:
+        cluster.kill()
+
+    cluster.keep_data(to)
+    for index in lost:
+        shutil.rmtree(to / f"node{index + 1}")
+    (to / "summary.json").write_text(json.dumps(cluster.summary({}), indent=2) + "\n")

@@ -1,6 +1,6 @@
 """What the steps of `record.py` share.
 
-In all steps, a `cluster` is a `Cluster` of `record.py`, a `client` is its `Client`, and `messages` is a module that it generates from `proto/`.
+A `cluster` is a `Cluster` of `record.py`, a `client` is its `Client`, and `messages` is a module that it generates from `proto/`.
 """
 
 import json
