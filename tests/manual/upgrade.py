@@ -36,7 +36,8 @@ Json = dict[str, Any]
 NODES = 3
 STORES = ("a", "b")
 SEEDED_ROWS = 20_000
-EXPIRING_TTL = timedelta(seconds=5)
+# On a busy machine, loading the rows can take longer than their TTL. Then they get the next one.
+EXPIRING_TTLS_S = (5, 15, 45)
 PATIENCE_S = 120
 # The level of the last release. No node of this build serves below it.
 LEVEL_OLDEST = 8
@@ -276,19 +277,22 @@ def check_stage(stage: str, cluster: Cluster, expected: Expected, load: Load) ->
 
 def verify_while_rows_expire(cluster: Cluster) -> None:
     """Both programs must remove the same rows with each entry, and compute the same digests."""
-    end = (datetime.now(UTC) + EXPIRING_TTL).isoformat()
-    lines = [f"seed{number:05},{number},{end}\n" for number in range(SEEDED_ROWS)]
-    Path("expiring.csv").write_text("key,value,expires\n" + "".join(lines))
 
     def count() -> int:
         return int(cluster.must("kv count --keyspace expiring"))
+
+    def outlast_their_load(ttl_s: int) -> bool:
+        end = (datetime.now(UTC) + timedelta(seconds=ttl_s)).isoformat()
+        lines = [f"seed{number:05},{number},{end}\n" for number in range(SEEDED_ROWS)]
+        Path("expiring.csv").write_text("key,value,expires\n" + "".join(lines))
+        cluster.must("kv load expiring.csv --keyspace expiring")
+        return count() > 0
 
     def are_gone() -> bool:
         cluster.must("cluster verify")
         return count() == 0
 
-    cluster.must("kv load expiring.csv --keyspace expiring")
-    require(count() > 0, "the rows have expired before they could be compared")
+    require(any(map(outlast_their_load, EXPIRING_TTLS_S)), "the rows have expired before they could be compared")
     eventually("the rows have expired", are_gone)
     cluster.must("cluster verify")
 
