@@ -47,8 +47,6 @@ impl Level {
     pub const SEVENTH: Self = Self(7);
     /// The level of release 0.8.
     pub const EIGHTH: Self = Self(8);
-    /// From this level on, a partition can be recovered from the old copy on a node that has no replica of it.
-    pub const OLD_COPIES: Self = Self::EIGHTH;
     /// The lowest level at which a node of this release serves.
     pub const OLDEST: Self = Self::EIGHTH;
     /// The highest level that this release knows.

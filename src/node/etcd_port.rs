@@ -11,19 +11,6 @@ impl Node {
         self.conditions.update(|own| own.has_etcd_port = Some(has_port));
     }
 
-    /// Notes that this node has refused a watch because it has no replica of the store.
-    pub fn note_refused_watch(&self) {
-        self.conditions.update(|own| {
-            if !own.refuses_watches() {
-                tracing::warn!(
-                    "this node has no replica of the store of etcd's API, and refuses watches; give the clients the \
-                     addresses from `etcdctl member list`"
-                );
-            }
-            own.watch_refused_ms = Some(own.runs_ms);
-        });
-    }
-
     /// Notes that a client whose certificate or login names no user has got the default store.
     pub fn note_unknown_etcd_name(&self, name: &str) {
         self.conditions.update(|own| own.note_unknown_name(name));

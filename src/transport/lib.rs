@@ -42,7 +42,7 @@ use meridian_base::{
 /// Version of the frames and of every body in them. A node refuses connections from nodes with another version.
 pub const PROTOCOL_VERSION: u32 = 2;
 
-/// What the body of a frame is.
+/// What the body of a frame is. The number 24 is taken: 0.8 still reads it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Hash)]
 #[repr(u8)]
 pub enum Kind {
@@ -93,8 +93,6 @@ pub enum Kind {
     HistoryQuery = 22,
     /// A step of a transaction over several partitions, for the leader of one of them.
     Step = 23,
-    /// A request of etcd's API that a node forwards.
-    EtcdCall = 24,
     /// Raft: the questions of [`Kind::LeadershipCheck`] for many groups.
     LeadershipChecks = 25,
     /// Requests of clients for single rows of one partition (`meridian.v1.PipelineRequest`, answered by
@@ -120,7 +118,7 @@ pub enum Kind {
 
 impl Kind {
     /// Every kind.
-    pub const ALL: [Self; 34] = [
+    pub const ALL: [Self; 33] = [
         Self::Ping,
         Self::RaftAppend,
         Self::RaftVote,
@@ -144,7 +142,6 @@ impl Kind {
         Self::NodeReport,
         Self::HistoryQuery,
         Self::Step,
-        Self::EtcdCall,
         Self::LeadershipChecks,
         Self::ClientRequests,
         Self::EtcdCalls,
@@ -197,15 +194,7 @@ impl Kind {
     /// left to the messages that nodes need themselves.
     #[must_use]
     pub const fn is_client_traffic(self) -> bool {
-        matches!(
-            self,
-            Self::ClientRequest
-                | Self::ClientRequests
-                | Self::Step
-                | Self::EtcdCall
-                | Self::EtcdCalls
-                | Self::EtcdRelay
-        )
+        matches!(self, Self::ClientRequest | Self::ClientRequests | Self::Step | Self::EtcdCalls | Self::EtcdRelay)
     }
 
     /// The kind with this number on the wire.

@@ -98,7 +98,6 @@ const fn is_order_independent(frame: &Frame) -> bool {
         | Kind::Survey
         | Kind::LeasesEnded
         | Kind::Step
-        | Kind::EtcdCall
         | Kind::LeadershipChecks
         | Kind::ClientRequests
         | Kind::EtcdCalls
@@ -116,10 +115,8 @@ const fn is_order_independent(frame: &Frame) -> bool {
 /// Whether a frame may be delivered twice. A client's request may not: if it is answered "not applied", the client
 /// relies on that, but a second copy could still be applied.
 const fn may_be_duplicated(frame: &Frame) -> bool {
-    let is_of_client = matches!(
-        frame.kind,
-        Kind::ClientRequest | Kind::ClientRequests | Kind::EtcdCall | Kind::EtcdCalls | Kind::EtcdRelay
-    );
+    let is_of_client =
+        matches!(frame.kind, Kind::ClientRequest | Kind::ClientRequests | Kind::EtcdCalls | Kind::EtcdRelay);
     is_order_independent(frame) && (frame.reply || !is_of_client)
 }
 

@@ -2,7 +2,7 @@
 //!
 //! The condition follows the clocks in a message of [`Kind::Clock`](meridian_transport::Kind::Clock). It is a protobuf
 //! message, so later releases may add fields. Never change the number or the type of a field. The fields
-//! from 10 to 19 belong to `quotas`.
+//! from 10 to 19 belong to `quotas`. The number 9 is taken.
 
 use crate::limits::memory_use::MemoryUse;
 use meridian_base::key::{NodeId, PartitionId};
@@ -14,8 +14,6 @@ use std::collections::{BTreeMap, BTreeSet};
 pub(crate) const LISTED_MAX: usize = 1_000;
 /// Most nodes in a message of a large cluster.
 pub(crate) const UNHEARD_IN_LARGE_MAX: usize = 16;
-/// A refused watch is reported for this long. Its client tries again much sooner.
-const REFUSED_WATCH_MS: u64 = 60_000;
 /// A shortened history is reported for this long.
 const SHORTENED_HISTORY_MS: u64 = 3_600_000;
 /// An unknown name is reported for this long.
@@ -54,9 +52,6 @@ pub(crate) struct Condition {
     /// Whether it has the port of etcd's API.
     #[prost(bool, optional, tag = "8")]
     pub(crate) has_etcd_port: Option<bool>,
-    /// Its `runs_ms` when it last refused a watch of etcd's API.
-    #[prost(uint64, optional, tag = "9")]
-    pub(crate) watch_refused_ms: Option<u64>,
     /// The version of its map.
     #[prost(uint64, optional, tag = "20")]
     pub(crate) map_version: Option<u64>,
@@ -204,11 +199,6 @@ impl Condition {
     pub(crate) fn keep_unheard(&mut self, keeps: impl Fn(NodeId) -> bool) {
         self.unheard.retain(|node| keeps(NodeId(*node)));
         self.may_miss_more = true;
-    }
-
-    /// Whether it has lately refused a watch of etcd's API.
-    pub(crate) fn refuses_watches(&self) -> bool {
-        self.watch_refused_ms.is_some_and(|at| self.runs_ms.saturating_sub(at) < REFUSED_WATCH_MS)
     }
 
     /// Notes that a client with this name has used the default store. Does nothing if the list is full.

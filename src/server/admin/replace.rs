@@ -91,7 +91,7 @@ impl Process {
         let map = node.routing().map();
         let Some(known) = map.node(id).filter(|known| known.standing.is_present()) else { return Ok(false) };
         let there = self.identify(&known.address).await;
-        let is_other = |process: &ReserveReply| !process.uuid.is_empty() && process.uuid != known.uuid;
+        let is_other = |process: &ReserveReply| process.uuid != known.uuid;
         if !there.is_ok_and(|process| is_other(&process) && process.cluster_id.is_empty()) {
             return Ok(false);
         }
