@@ -486,11 +486,11 @@ deploy_to_hosts() {
   case ${1:-} in up | roll) ;; remove | replace | fetch) remote=yes package='' ;; *) package='' ;; esac
   [ -n "$remote" ] || [ -e "$dir/hosts.json" ] || return 0
   need_binary
-  # Releases before 0.4 can be installed, but lack the command. So may a program for another processor.
+  # The program to install may be for another processor, and then cannot run here.
   if ! "$BIN" deploy --help >/dev/null 2>&1; then
     BIN=$ROOT/target/release/meridian
     MERIDIAN_BIN='' need_binary
-    "$BIN" deploy --help >/dev/null 2>&1 || die "$BIN is too old for other machines; run: cargo build --release"
+    "$BIN" deploy --help >/dev/null 2>&1 || die "$BIN does not run here; run: cargo build --release"
   fi
   exec "$BIN" deploy "$@" ${package:+--package "$package"}
 }

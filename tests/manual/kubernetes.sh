@@ -130,9 +130,9 @@ apply_manifests() { sed -E 's/image: "?meridian"?$/image: meridian:'"$1/" | kube
 
 upgrade_manifests() {
   local file commit
-  step "applying the manifests of 0.3"
+  step "applying the manifests of the last release"
   make_secrets --from-literal={TARGET=s3://backups/plain,MERIDIAN_BACKUP_KEY_FILE=/etc/meridian/key/backup.key}
-  commit=$(awk '$1 == "0.3" { print $2 }' "$ROOT/tests/released/commits")
+  commit=$(awk 'END { print $2 }' "$ROOT/tests/released/commits")
   for file in kubernetes kubernetes-backup; do git -C "$ROOT" show "$commit:deploy/$file.yaml" | apply_manifests first; done
   await_nodes
   in_pod kv put old row >/dev/null

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Tries `deploy/cluster.sh` with hosts that have a real sshd. Ends with exit code 0 if everything worked.
 
-    tests/manual/hosts/run.py --old MERIDIAN_0_3 [--package FILE] [SCENARIO...]
+    tests/manual/hosts/run.py --old MERIDIAN_0_8 [--package FILE] [SCENARIO...]
 
 The program is $MERIDIAN_BIN, else target/release/meridian. Needs root, iproute2, OpenSSH's client, etcdctl, and the tools of
 ../machine.sh. The scenarios `speed` and `systemd` run only if they are named. `systemd` needs qemu-system-x86 and an idle core.
@@ -313,15 +313,14 @@ def disaster():
 
 def upgrade():
     def await_release(is_old):
-        lab.wait_until("all run the release", lambda: all(n["release"].startswith("0.3") == is_old for n in nodes()), 30)
+        lab.wait_until("all run the release", lambda: all(n["release"].startswith("0.8") == is_old for n in nodes()), 30)
 
     for count in (3, 5):
         with hosts(count) as machines:
             form(f"up --hosts {','.join(host.name for host in machines)} --package old", count)
             with load():
-                script("roll --package package --set threads=1", "meridian cluster upgrade")
+                script("roll --package package --set threads=1")
                 await_release(False)
-                script("roll --package old", "no node was changed", "threads", code=1)
                 script("roll --package old --set threads=")
                 await_release(True)
                 # No host has this address, so the first node cannot start.
@@ -332,12 +331,6 @@ def upgrade():
                     interrupt("roll --package package", step)
                 assert "h1: " not in script("roll --package package")
                 await_release(False)
-                meridian("cluster upgrade")
-                script("roll --package old", "no way back", code=1)
-            # A cluster that is down cannot say so, but the old program leaves the data alone.
-            script("down")
-            script("roll --package old --wait-max 20s", code=1)
-            script("roll --package package")
             check(count)
 
 
@@ -392,7 +385,7 @@ def main():
     known = usual | {"speed": speed, "systemd": systemd}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--package", type=os.path.abspath, default=BIN, help="binary, archive or Debian package to install")
-    parser.add_argument("--old", type=os.path.abspath, help="the program of release 0.3, see ../released.sh")
+    parser.add_argument("--old", type=os.path.abspath, help="the program of release 0.8, see ../released.sh")
     parser.add_argument("scenarios", nargs="*", default=list(usual), help=", ".join(known))
     args = parser.parse_args()
     if not set(args.scenarios) <= set(known):
