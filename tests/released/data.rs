@@ -88,14 +88,26 @@ fn data_of(name: &str) -> (TempDir, Summary) {
 
 async fn is_read_completely(name: &str) {
     let (dir, summary) = data_of(name);
-    let mut nodes = Nodes::start(dir.path(), &summary, summary.etcd.is_some());
+    let nodes = Nodes::start(dir.path(), &summary, summary.etcd.is_some());
     nodes.reach_a_present_level().await;
-    nodes.are_as_before(&summary).await;
-
-    // The next start replays logs that have entries of both levels.
-    nodes.kill();
-    nodes.start_stopped();
     answers_as_before(name, &summary, &nodes).await;
+}
+
+#[tokio::test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
+async fn data_of_all_releases_survives_a_kill_after_its_level_was_raised() {
+    for name in RELEASES {
+        eprintln!("release {name}");
+        let (dir, summary) = data_of(name);
+        let mut nodes = Nodes::start(dir.path(), &summary, summary.etcd.is_some());
+        nodes.reach_a_present_level().await;
+        nodes.are_as_before(&summary).await;
+
+        // The next start replays logs that have entries of both levels.
+        nodes.kill();
+        nodes.start_stopped();
+        answers_as_before(name, &summary, &nodes).await;
+    }
 }
 
 #[tokio::test]
