@@ -27,6 +27,15 @@ enum Growth {
     InOrder,
 }
 
+/// The memory limit of a node that splits at [`LARGE_BYTES_MIN`].
+const SMALL_MEMORY: u64 = 8 * GIB;
+
+/// The nodes from 1 on are alive, and have told this limit.
+fn small_nodes(count: u64) -> Liveness {
+    let memory_limits = (1..=count).map(|id| (NodeId(id), SMALL_MEMORY)).collect();
+    Liveness { memory_limits, ..liveness(1..=count, &[]) }
+}
+
 /// A cluster with one keyspace, whose planners run once a second.
 struct World {
     state: State,
@@ -47,7 +56,7 @@ impl World {
         arrive(&mut state);
         let loads = Loads(state.map().partitions().keys().map(|id| (*id, PartitionLoad::default())).collect());
         let (splits, merges) = (SplitPlanner::new(None), MergePlanner::new(None, MERGE_AFTER_MS));
-        Self { state, keyspace, nodes, loads, splits, merges, now_ms: 0, memory: vec![8 * GIB; nodes as usize] }
+        Self { state, keyspace, nodes, loads, splits, merges, now_ms: 0, memory: vec![SMALL_MEMORY; nodes as usize] }
     }
 
     /// Three nodes that have all rows.
@@ -228,7 +237,7 @@ fn large_partitions_are_split_one_after_the_other() {
         let split = |bytes: u64| {
             let load = PartitionLoad { bytes, ..PartitionLoad::default() };
             let loads = Loads(state.map().partitions().keys().map(|id| (*id, load)).collect());
-            SplitPlanner::new(None).plan(state.map(), &liveness(1..=3, &[]), &loads, 0).len()
+            SplitPlanner::new(None).plan(state.map(), &small_nodes(3), &loads, 0).len()
         };
         assert_eq!((split(size - 1), split(size)), (0, 1), "{layout:?}");
     }
@@ -240,7 +249,7 @@ fn the_reason_names_the_size_and_where_it_comes_from() {
     let id = world.ids()[0];
     let mut why = |nodes: u64, bytes: u64| {
         world.loads.0.insert(id, PartitionLoad { bytes, ..PartitionLoad::default() });
-        let planned = SplitPlanner::new(None).plan(world.state.map(), &liveness(1..=nodes, &[]), &world.loads, 0);
+        let planned = SplitPlanner::new(None).plan(world.state.map(), &small_nodes(nodes), &world.loads, 0);
         planned.first().map(|proposal| proposal.why.clone())
     };
     let expected = "it holds 70000000 bytes, and the limit is 67108864, because there are fewer partitions than nodes";
