@@ -7,14 +7,22 @@ use meridian_base::invariant;
 /// An audit reads the whole map. So a map with twice this many partitions or nodes is audited at every second version.
 /// The tests of the planners apply far more commands than a cluster.
 const SIZE_PER_VERSION: usize = if cfg!(test) { 4 } else { 64 };
+/// This many users, roles or quotas count as one partition.
+const RECORDS_PER_SIZE: usize = 16;
 
 impl State {
     /// A copy to compare with after the next command, if that command is to be audited.
     pub(super) fn copy_for_audit(&self) -> Option<Self> {
-        let size = self.map.partition_table().len().max(self.map.nodes().len());
+        if !cfg!(debug_assertions) {
+            return None;
+        }
+
+        let users = self.map.users();
+        let records = users.accounts().count() + users.roles().len() + self.map.policies().quotas().count();
+        let size = self.map.partition_table().len().max(self.map.nodes().len()).max(records / RECORDS_PER_SIZE);
         let every = size.div_ceil(SIZE_PER_VERSION);
         let is_due = self.is_initialized() && self.map.version().is_multiple_of(every as u64);
-        (cfg!(debug_assertions) && is_due).then(|| self.without_history())
+        is_due.then(|| self.without_history())
     }
 
     /// Compares the state with the one before the last command.
