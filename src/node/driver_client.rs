@@ -4,7 +4,10 @@
 //! known to lead the group, then to the other members, until one of them answers. If a member names another leader,
 //! that node is asked next.
 
-use super::{old_level, peers::liveness::Liveness, replicas::Replicas};
+use super::{
+    peers::{held, liveness::Liveness},
+    replicas::Replicas,
+};
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use futures_util::future::BoxFuture;
 use meridian_base::{
@@ -102,7 +105,7 @@ impl DriverClient {
         deadline: Instant,
     ) -> BoxFuture<'f, Result<placement::Reply, Error>> {
         Box::pin(async move {
-            old_level::hold_command(&self.routing, command, deadline).await?;
+            held::hold_command(&self.routing, command, deadline).await?;
 
             let body = command.encode();
             let mut leader = self.routing.leader(DRIVER).map(|leader| leader.node);

@@ -12,7 +12,7 @@ use super::{
     Node,
     machines::DriverMachine,
     maps::{sender, with_whole},
-    old_level,
+    peers::held,
     reshape::{merge, split},
     soft_state::SoftState,
 };
@@ -63,7 +63,7 @@ pub(super) async fn run(node: Weak<Node>, group: Group<DriverMachine>) {
         }
         to_send.notify_one();
         let (state, this) = (group.read(|machine, _| machine.state().without_history()), Arc::clone(&node));
-        if old_level::is_old(state.map()) {
+        if held::is_old(state.map()) {
             continue;
         }
 

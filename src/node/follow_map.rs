@@ -20,7 +20,7 @@ use super::{
     leadership::leaders,
     machines::{DriverMachine, PartitionMachine},
     maps::{on_own_thread, versions::Versions},
-    old_level,
+    peers::held,
     replicas::Replicas,
     reshape::{children, donors, held_logs, last_copies, missed_splits, recovery},
 };
@@ -50,7 +50,7 @@ use std::{
     sync::{Arc, Weak},
     time::Duration,
 };
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 /// Pause before this node checks again whether it still needs a replica that the newest map removes.
 const STILL_NEEDED_EVERY: Duration = Duration::from_millis(100);
@@ -132,7 +132,7 @@ pub(super) fn inform_transport(endpoint: &Endpoint, map: &Map, old: &Map) {
 /// Follows the map for as long as the node runs. `map` is the one that it started with, and `stored` its [`start::plan`].
 pub(super) async fn run(node: Weak<Node>, mut map: Arc<Map>, stored: VecDeque<start::Stored>) {
     if let Some(this) = node.upgrade() {
-        old_level::hold_partitions(&this, &map).await;
+        hold_partitions(&this, &map).await;
     }
     if let Some(this) = node.upgrade().filter(|_| !stored.is_empty()) {
         start::run(&this, &map, stored).await;
@@ -170,6 +170,21 @@ pub(super) async fn run(node: Weak<Node>, mut map: Arc<Map>, stored: VecDeque<st
             drop(this);
             sleep(RETRY_EVERY).await;
         }
+    }
+}
+
+/// Runs only the node's replica of the placement driver, for as long as the node is [held](crate::old_level). `saved` is the
+/// map on its disk.
+///
+/// No vote is missed if a newer map adds a replica here: it can become a voter only after this node has saved that map.
+async fn hold_partitions(node: &Arc<Node>, saved: &Map) {
+    let here = saved.driver().and_then(|driver| Some((driver, driver.replica_on(node.id())?)));
+    while held::is_old(&node.routing.map()) && !node.is_stopping() {
+        if let Some((driver, replica)) = here.filter(|_| node.lost_files().is_none()) {
+            try_replica(node, saved, driver, replica).await;
+            node.loading.opening.lock().finish(DRIVER);
+        }
+        let _opened_again_if_stopped = timeout(RETRY_EVERY, held::released(&node.routing)).await;
     }
 }
 
@@ -287,14 +302,6 @@ async fn try_replica(node: &Arc<Node>, map: &Map, partition: &placement::Partiti
         );
     }
     false
-}
-
-/// Runs the replica of the placement driver, if this durable map gives the node one.
-pub(crate) async fn run_only_driver(node: &Arc<Node>, map: &Map) {
-    let Some(driver) = map.driver().filter(|_| node.lost_files().is_none()) else { return };
-    let Some(replica) = driver.replica_on(node.id()) else { return };
-    try_replica(node, map, driver, replica).await;
-    node.loading.opening.lock().finish(DRIVER);
 }
 
 /// Makes sure that a replica runs here.

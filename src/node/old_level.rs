@@ -6,9 +6,9 @@
 //!
 //! | a held node | by |
 //! |---|---|
-//! | runs its replica of the placement driver, and no partition | [`hold_partitions`] |
-//! | sends the driver no other command than the one that raises the level | [`hold_command`] |
-//! | plans nothing if it leads the driver | [`is_old`] |
+//! | runs its replica of the placement driver, and no partition | `follow_map::hold_partitions` |
+//! | sends the driver no other command than the one that raises the level | `peers::held::hold_command` |
+//! | plans nothing if it leads the driver | `driver_leader::run` |
 //! | refuses clients, and says why | [`check_not_held`] |
 //! | ends if a node answers that does not know the level; otherwise raises it | [`raise_old_level`] |
 //!
@@ -17,17 +17,20 @@
 //!
 //! Invariant: a held node saves no map. It follows the newer ones afterwards, as a node does after a slow start.
 
-use crate::{Node, follow_map, maps::offer};
+use crate::{
+    Node,
+    maps::offer,
+    peers::held::{is_old, released},
+};
 use futures_util::{StreamExt as _, future::BoxFuture, stream};
 use meridian_base::{
-    error::{Error, ErrorKind, Outcome},
+    error::{Error, ErrorKind},
     feature::Level,
     key::NodeId,
 };
-use meridian_client::routing::Routing;
 use meridian_placement::{self as placement, Command, Map};
-use std::{sync::Arc, time::Duration};
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use std::time::Duration;
+use tokio::time::{Instant, sleep, timeout};
 
 /// Most time for one attempt to raise the level. The nodes are asked for their releases before each.
 const ATTEMPT_MAX: Duration = Duration::from_secs(2);
@@ -40,11 +43,6 @@ const ASKED_AT_ONCE: usize = 128;
 /// When a node that is still held first logs a warning, and the time between later ones.
 const WARN_AFTER: Duration = Duration::from_secs(5);
 const WARN_EVERY: Duration = Duration::from_secs(60);
-
-/// Whether a map has a level at which no node of this release serves. The empty map of a founder has no level yet.
-pub(crate) fn is_old(map: &Map) -> bool {
-    map.feature_level() < Level::OLDEST && map.version() > 0
-}
 
 impl Node {
     /// Whether this node serves nothing yet, because its map has an old feature level.
@@ -81,39 +79,6 @@ fn why_held(node: &Node) -> String {
          0.8 or later. If all other nodes are lost for good, run `meridian cluster recover`",
         silent.join(", ")
     )
-}
-
-/// Runs only the node's replica of the placement driver, for as long as the node is held. `saved` is the map on its disk.
-///
-/// No vote is missed if a newer map adds a replica here: it can become a voter only after this node has saved that map.
-pub(crate) async fn hold_partitions(node: &Arc<Node>, saved: &Map) {
-    while node.is_held() && !node.is_stopping() {
-        follow_map::run_only_driver(node, saved).await;
-        let _opened_again_if_stopped = timeout(follow_map::RETRY_EVERY, released(&node.routing)).await;
-    }
-}
-
-/// Waits until the node may send this command to the placement driver.
-///
-/// # Errors
-/// `UNREACHABLE` if the node is still held at the deadline.
-pub(crate) async fn hold_command(routing: &Routing, command: &Command, deadline: Instant) -> Result<(), Error> {
-    if !is_old(&routing.look()) || matches!(command, Command::RaiseFeatureLevel(_)) {
-        return Ok(());
-    }
-    timeout_at(deadline, released(routing)).await.map_err(|_elapsed| {
-        let message = format!("this node is starting, and waits for feature level {}", Level::OLDEST);
-        Error::new(ErrorKind::Unreachable, message).outcome(Outcome::NotApplied)
-    })
-}
-
-/// Waits for a map that holds no node.
-async fn released(routing: &Routing) {
-    let mut map = routing.map();
-    while is_old(&map) {
-        routing.newer_than(map.version()).await;
-        map = routing.map();
-    }
 }
 
 /// Raises the cluster to [`Level::OLDEST`] if the node is held, and returns when it is held no more. It tries for as long as

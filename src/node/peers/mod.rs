@@ -4,6 +4,7 @@ pub(crate) mod board;
 pub(crate) mod condition;
 pub(crate) mod conditions;
 pub(crate) mod hearsay;
+pub(crate) mod held;
 pub(crate) mod levels;
 pub(crate) mod liveness;
 pub(crate) mod messages;
