@@ -8,7 +8,6 @@ use super::{
     network::Network,
     process::{Node, StartCommand, State},
     settings::{Area, Fault, Settings},
-    upgrade,
 };
 use futures_util::future::join_all;
 use meridian_proto::{internal::ReplicaDigest, v1::InitRequest};
@@ -102,7 +101,7 @@ impl Cluster {
                 prefix: network.command_prefix(index),
                 program: settings.binary.clone(),
                 beside: settings.beside.clone(),
-                runs_beside: settings.feature_level.is_some() || upgrade::begins_beside(settings, index),
+                runs_beside: settings.feature_level.is_some() || settings.begins_beside(index),
                 arguments,
             };
             let mut node = Node::new(format!("n{}", index + 1), address.clone(), dir, command)?;

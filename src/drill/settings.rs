@@ -295,6 +295,12 @@ impl Settings {
         (self.replicas as usize).min(self.nodes).saturating_sub(1) / 2
     }
 
+    /// Whether this node runs the other release when the workloads begin. The first node does, because it forms the
+    /// cluster, and so chooses a feature level that both releases know.
+    pub(crate) const fn begins_beside(&self, index: usize) -> bool {
+        self.beside.is_some() && index.is_multiple_of(2) && index + 1 < self.nodes
+    }
+
     /// The command line that repeats this drill.
     #[must_use]
     pub fn command(&self) -> String {

@@ -6,19 +6,13 @@ use std::time::Duration;
 /// How long a node of the old release may run before it ends because the others refuse it.
 const REFUSED_WITHIN: Duration = Duration::from_secs(15);
 
-/// Whether this node runs the other release when the workloads begin. The first node does, because it forms the cluster, and
-/// so chooses a feature level that both releases know.
-pub(super) const fn begins_beside(settings: &Settings, index: usize) -> bool {
-    settings.beside.is_some() && index.is_multiple_of(2) && index + 1 < settings.nodes
-}
-
 /// Begins a rolling upgrade of a cluster whose nodes all run the other release. The first node with the tested release
 /// raises a feature level that is too low for it. So this comes before the workloads, whose library refuses such a level.
 ///
 /// # Errors
 /// When the system refuses to start or to kill a process, or the cluster does not become healthy again.
 pub(super) async fn begin(cluster: &mut Cluster, settings: &Settings, recovery_max: Duration) -> Result<(), Error> {
-    for index in (0..settings.nodes).filter(|index| !begins_beside(settings, *index)) {
+    for index in (0..settings.nodes).filter(|index| !settings.begins_beside(*index)) {
         let node = &mut cluster.nodes[index];
         node.kill()?;
         node.command.runs_beside = false;
