@@ -33,24 +33,10 @@ pub struct Level(u32);
 impl Level {
     /// The level of the first release.
     pub const FIRST: Self = Self(1);
-    /// The level of release 0.2, the first one with new formats.
-    pub const SECOND: Self = Self(2);
-    /// The level of release 0.3.
-    pub const THIRD: Self = Self(3);
-    /// The level of release 0.4.
-    pub const FOURTH: Self = Self(4);
-    /// The level of release 0.5.
-    pub const FIFTH: Self = Self(5);
-    /// The level of release 0.6.
-    pub const SIXTH: Self = Self(6);
-    /// The level of release 0.7.
-    pub const SEVENTH: Self = Self(7);
-    /// The level of release 0.8.
-    pub const EIGHTH: Self = Self(8);
     /// The lowest level at which a node of this release serves.
-    pub const OLDEST: Self = Self::EIGHTH;
+    pub const OLDEST: Self = Self(8);
     /// The highest level that this release knows.
-    pub const LATEST: Self = Self::EIGHTH;
+    pub const LATEST: Self = Self(8);
 
     /// The level with this number, as messages have it. 0 stands for a field that was left out, which means the first
     /// level.

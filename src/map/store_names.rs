@@ -10,7 +10,7 @@ use meridian_base::{feature::Level, key::KeyspaceId};
 use std::collections::BTreeMap;
 
 /// In a data directory with a lower level, restored rows and repeated drops may have added 1,000,000,000 to a revision.
-pub const SMALL_REVISIONS: Level = Level::SEVENTH;
+pub const SMALL_REVISIONS: Level = Level::from_number(7);
 
 /// Most names without a keyspace that are remembered one by one. Part of the format.
 pub const UNUSED_MAX: usize = 1_024;

@@ -7,7 +7,7 @@ use meridian_placement::Map;
 use std::sync::Arc;
 
 /// From this level on, the data directory notes whether any node has a wildcard certificate.
-const WILDCARDS_NOTED: Level = Level::FIFTH;
+const WILDCARDS_NOTED: Level = Level::from_number(5);
 
 impl Process {
     /// Raises the level if the node is held. Ends the process if a node answers whose release is too old for that.
