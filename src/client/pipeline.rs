@@ -20,7 +20,7 @@ mod bundle;
 mod pending;
 
 use super::{
-    channel::{ConnectLimit, Connector, Target, cluster_id},
+    channel::{ConnectLimit, Connector, RECEIVED_BYTES_MAX, Target, cluster_id},
     query,
     router::reminder::{self, REMIND_AFTER},
 };
@@ -58,8 +58,6 @@ const MESSAGE_REQUESTS_MAX: usize = 4_096;
 const MESSAGE_BYTES: usize = 1 << 20;
 /// Batches of requests that wait for the stream to take them.
 const BATCHES_QUEUED_MAX: usize = 2;
-/// Largest message that is accepted from a node.
-pub const RECEIVED_BYTES_MAX: usize = 16 << 20;
 /// Stands in the queue for the wish to connect. No request has this id.
 const NO_REQUEST: u64 = 0;
 /// For this time after a connection was lost or refused, requests fail without a try.

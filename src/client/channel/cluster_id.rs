@@ -4,8 +4,7 @@
 //! Each call names the cluster in [`CLUSTER_HEADER`]. A node confirms it in its answer, or refuses the call. A proxy may
 //! answer the health check itself, or hide it. Then the client asks the node for its id.
 
-use super::{Channel, ConnectLimit, check};
-use crate::pipeline::RECEIVED_BYTES_MAX;
+use super::{Channel, ConnectLimit, RECEIVED_BYTES_MAX, check};
 use meridian_base::error::{Error, ErrorKind};
 use meridian_proto::{
     error_of,

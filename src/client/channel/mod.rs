@@ -99,6 +99,8 @@ const PONG_MAX: Duration = Duration::from_secs(120);
 const FRAME_BYTES_MAX: u32 = 2 << 20;
 /// HTTP/2 flow control: bytes that a node may send before the client has read them.
 const WINDOW_BYTES: u32 = 8 << 20;
+/// Largest message that is accepted from a node.
+pub const RECEIVED_BYTES_MAX: usize = 16 << 20;
 
 /// Says that a port accepted a connection and closed it at the first request.
 const NO_GRPC: &str =

@@ -15,10 +15,10 @@ pub(crate) use any_node::{Limits, Repeat};
 
 use super::{
     channel::{
-        ConnectLimit, Connector,
+        ConnectLimit, Connector, RECEIVED_BYTES_MAX,
         attempts::{ConnectionErrors, race},
     },
-    pipeline::{RECEIVED_BYTES_MAX, is_denied},
+    pipeline::is_denied,
     query::MESSAGE_BYTES_MAX,
     router::{Awaited, Caller, Outgoing, Question},
     routing::Routing,

@@ -4,7 +4,7 @@
 //! each method that it calls.
 
 use super::{Limits, RemoteCaller, Repeat};
-use crate::{channel::Channel, pipeline::RECEIVED_BYTES_MAX};
+use crate::channel::{Channel, RECEIVED_BYTES_MAX};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use http::uri::PathAndQuery;

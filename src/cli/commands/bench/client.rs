@@ -5,7 +5,7 @@
 
 use crate::{options::Options, remote::Remote};
 use meridian_base::error::Error;
-use meridian_client::{channel::Channel, pipeline::RECEIVED_BYTES_MAX};
+use meridian_client::channel::{Channel, RECEIVED_BYTES_MAX};
 use meridian_proto::{
     self as proto,
     v1::{self, kv_client::KvClient},
