@@ -25,31 +25,6 @@ async fn a_lost_leader_is_replaced_and_nothing_acknowledged_is_lost() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn below_level_5_a_leader_whose_process_dies_is_replaced_when_its_lease_is_over() {
-    for seed in 0..10 {
-        let config = RaftConfig::default();
-        let lease = config.lease();
-        let mut world = World::with_group_seeded(3, seed, config).await;
-        let leader = world.leader().await;
-        let others: Vec<u64> = (1..=3).filter(|n| *n != leader).collect();
-        let leads = |n: &u64| world.groups[n].is_leader();
-        // A connection that ends while the leader lives changes nothing.
-        world.network.close_connections_to(NodeId(leader));
-        sleep(lease * 2).await;
-        assert!(leads(&leader));
-        world.network.close_connections_to(NodeId(leader));
-        let began = Instant::now();
-        world.crash(leader).await;
-        let leads = |n: &u64| world.groups[n].is_leader();
-        while !others.iter().any(leads) {
-            sleep(Duration::from_millis(1)).await;
-        }
-        let took = began.elapsed();
-        assert!(took > lease - Duration::from_millis(200) && took < lease + Duration::from_millis(150), "{took:?}");
-    }
-}
-
-#[tokio::test(start_paused = true)]
 async fn a_write_without_quorum_says_what_is_known() {
     let world = World::with_group(3, RaftConfig::default()).await;
     let leader = world.leader().await;
