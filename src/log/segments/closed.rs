@@ -14,8 +14,7 @@
 //! An [overdrawn](crate::reserve) disk has no room for the new files. There the old ones are read past the page cache. If
 //! the disk has the same bytes, no frame was lost.
 //!
-//! Old releases ignore the file. If one of them writes frames, the number in the file is too low, so the next start
-//! takes the log for one that was not closed. That is safe.
+//! If frames follow the number in the file, the log counts as not closed.
 
 use super::{
     frame::HEAD_BYTES,

@@ -56,6 +56,14 @@ pub async fn recover_machine<M: Machine>(
     {
         return damaged(format!("its log begins after entry {purged}, and no snapshot reaches that entry"));
     }
+    // A leader's snapshot has replaced this entry and all later ones. The node stopped before it truncated them.
+    if let Some(at) = last.filter(|at| found.entries.contains(&at.index))
+        && let Ok(entries) = read_entries(log, (group, replica), at.index..at.index + 1, 0).await
+        && entries.first().is_some_and(|entry| entry.log_id != at)
+    {
+        return Ok((cell.into_machine(), position(Some(&at))));
+    }
+
     // The first leader decides where the log of a group begins, so any index can be the first.
     let mut next = last.map_or(found.entries.start, |last| last.index + 1);
     while next < found.entries.end {

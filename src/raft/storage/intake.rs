@@ -151,9 +151,7 @@ impl Intake {
 
     pub(crate) fn incoming(&self) -> Incoming {
         let line = self.line.lock();
-        // Senders that say no size are told to ask seldom.
-        let is_expected = |one: &&Transfer| one.is_asked_for() || matches!(one.size, Size::Unknown { .. });
-        let waiting = || line.waiting.values().filter(is_expected);
+        let waiting = || line.waiting.values().filter(|one| one.is_asked_for());
         let left = line.running.values().chain(waiting()).map(Transfer::left);
         Incoming {
             running: line.running.len() as u32,

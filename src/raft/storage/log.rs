@@ -352,6 +352,22 @@ impl Log {
         next.first().map_or(Ok(()), |next| check_order(Some(snapshot), next.log_id))
     }
 
+    /// Whether entries of this log contradict a snapshot that is ahead of its committed entries. Terms do not tell that: a
+    /// leader's snapshot can replace uncommitted entries of a lower or of a higher term.
+    pub(super) fn conflicts_with(&self, snapshot: LogId) -> bool {
+        let contents = self.0.contents.lock();
+        let settled = contents.committed.max(contents.purged);
+        if settled.is_some_and(|settled| settled.index >= snapshot.index) {
+            return false;
+        }
+
+        // The entries after the committed ones are in memory.
+        match contents.range(snapshot.index, snapshot.index + 1).next() {
+            Some(entry) => entry.log_id != snapshot,
+            None => contents.last().is_some_and(|last| last.index < snapshot.index && last > snapshot),
+        }
+    }
+
     /// Size of all entries, in bytes.
     #[must_use]
     pub(crate) fn bytes(&self) -> u64 {

@@ -32,7 +32,7 @@ pub(crate) async fn restore(machine: &mut StateMachine) -> io::Result<()> {
 }
 
 /// Applies the committed entries that the machine lacks. Does nothing if some of them were purged: openraft then refuses the
-/// replica.
+/// replica. The machine has the state of the stored snapshot.
 ///
 /// # Errors
 /// When entries are missing, damaged or out of order, or the machine panics.
@@ -41,6 +41,10 @@ pub(crate) async fn replay(machine: &mut StateMachine, log: &mut Log) -> io::Res
     if applied < log.get_log_state().await?.last_purged_log_id {
         return Ok(());
     }
+    if let Some(snapshot) = applied.filter(|snapshot| log.conflicts_with(*snapshot)) {
+        return finish_install(log, snapshot).await;
+    }
+
     let Some(committed) = log.read_committed().await? else { return Ok(()) };
     while applied < Some(committed) {
         let next = applied.map_or(0, |applied| applied.index + 1);
@@ -56,6 +60,23 @@ pub(crate) async fn replay(machine: &mut StateMachine, log: &mut Log) -> io::Res
         machine.apply(stream::iter(entries.into_iter().map(|entry| Ok((entry, None))))).await?;
     }
     Ok(())
+}
+
+/// Drops the entries that a leader's snapshot has replaced. The replica stopped after it had stored the snapshot, and before its
+/// truncation and its purge were durable. openraft 0.10.2 would keep such entries, or refuse to start.
+async fn finish_install(log: &mut Log, snapshot: LogId) -> io::Result<()> {
+    // A replica stores its vote for a leader before it takes that leader's snapshot, and no snapshot undoes a committed entry.
+    let settled = log.committed().max(log.get_log_state().await?.last_purged_log_id);
+    check_order(settled, snapshot)?;
+    if log.vote().is_none_or(|vote| vote.leader_id.term < snapshot.leader_id.term) {
+        let why = format!("the snapshot at entry {snapshot} is from a leader that this log has never followed");
+        return Err(io::Error::new(io::ErrorKind::InvalidData, why));
+    }
+
+    // Neither record needs a sync. Later appends follow them, and after a crash the next start repeats them.
+    tracing::info!(?log, %snapshot, "dropping uncommitted entries that a snapshot has replaced");
+    log.truncate_after(settled).await?;
+    log.purge(snapshot).await
 }
 
 async fn applied(machine: &mut StateMachine) -> io::Result<Option<LogId>> {

@@ -138,6 +138,8 @@ impl RaftStateMachine<Types> for StateMachine {
         self.apply_batch(items, bytes)
     }
 
+    /// openraft forces a snapshot only at a start, if the stored one is behind the purged entries. A machine here starts from the
+    /// stored snapshot, so openraft has refused such a replica before.
     async fn try_create_snapshot_builder(&mut self, _force: bool) -> Option<SnapshotTaker> {
         let meta = SnapshotMeta { last_log_id: self.applied, last_membership: self.membership.clone() };
         SnapshotTaker::begin(&self.cell, &self.snapshots, meta)

@@ -5,6 +5,7 @@ mod failover;
 mod faults;
 mod groups;
 mod lifecycle;
+mod openraft_gaps;
 mod seeds;
 mod sleep;
 mod slow;
