@@ -70,6 +70,17 @@ async fn both_ports_accept_any_authority() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn another_frame_inside_a_block_of_headers_ends_the_connection() {
+    let _time = virtual_time();
+    let (cluster, _) = start(1).await;
+    let mut socket = net::Stream::connect(cluster.dev.etcd_addresses()[0]).await.unwrap();
+    let began = tokio::time::Instant::now();
+    let unfinished = [b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec(), frame(4, 0, 0, &[]), frame(1, 0, 1, &[0x83, 0x86])];
+    assert!(!is_answered(&mut socket, 1, unfinished.concat()).await);
+    assert!(began.elapsed().as_millis() < 500, "it has waited for a timeout");
+}
+
 struct Socket(WebSocketStream<net::Stream>);
 
 impl Socket {
