@@ -163,6 +163,8 @@ struct Disk {
     fail_next: Option<FailedSync>,
     /// Whether the disk has no space left.
     full: bool,
+    /// Whether [`LogEngine::recover_replica`] fails.
+    is_unreadable: bool,
     /// No sync ends before this.
     stalled_until: Option<Instant>,
     waits: Waits,
@@ -351,6 +353,11 @@ impl MemoryLog {
     /// after a restart of the node.
     pub fn set_full(&self, full: bool) {
         self.disk.lock().full = full;
+    }
+
+    /// Makes [`LogEngine::recover_replica`] fail, as a bad sector does on a real disk, or lets it work again.
+    pub fn set_unreadable(&self, is_unreadable: bool) {
+        self.disk.lock().is_unreadable = is_unreadable;
     }
 
     /// Makes the disk hang for this long: no sync ends. (In production a node stops when its disk hangs for a minute.)
@@ -554,7 +561,12 @@ impl LogEngine for MemoryLog {
     }
 
     fn recover_replica(&self, group: PartitionId, replica: ReplicaId) -> io::Result<Recovered> {
-        let logs = &self.disk.lock().durable;
+        let disk = self.disk.lock();
+        if disk.is_unreadable {
+            return Err(io::Error::other("the log cannot be read"));
+        }
+
+        let logs = &disk.durable;
         if logs.tombstones.contains((group, replica)) {
             return Ok(Recovered::destroyed());
         }

@@ -486,9 +486,16 @@ mod tests {
             node.map_at_least(1).await;
             put(&node, "a").await;
             let last = node.driver_group().unwrap().status().last_log;
+
+            // Until their logs can be read again, they must not pass for new replicas.
+            log.set_unreadable(true);
             // As if they had stopped by themselves: they stay in the node's list.
             node.driver_group().unwrap().shutdown().await;
             node.partitions()[0].group().shutdown().await;
+            sleep(5 * RETRY_EVERY).await;
+            assert!(node.driver_group().unwrap().is_stopping() && node.partitions()[0].group().is_stopping());
+            log.set_unreadable(false);
+
             sleep(5 * RETRY_EVERY).await;
             let (driver, partition) = (node.driver_group().unwrap(), node.partitions()[0].clone());
             assert!(driver.is_leader() && driver.status().last_log > last, "the only member leads");

@@ -3,7 +3,7 @@
 use super::ordered;
 use meridian_proto::v1;
 use std::time::Duration;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 #[tokio::test(start_paused = true)]
 async fn a_watch_that_continues_gets_a_new_token_at_once_although_nothing_happens() {
@@ -35,4 +35,21 @@ async fn a_watch_reports_a_silent_cluster_after_half_a_minute() {
     assert!((30..=37).contains(&began.elapsed().as_secs()), "{:?}", began.elapsed());
     fake.state.lock().silent.clear();
     watch.next().await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_quiet_watch_fetches_the_map_when_an_answer_shows_a_split() {
+    let (router, fake) = ordered(&[]);
+    let mut watch = router.watch(v1::WatchRowsRequest::default()).await.unwrap();
+    watch.next().await.unwrap();
+
+    // The old partition now answers for its left half, without an error. Only a new map leads to the right half.
+    let old = fake.routing.map().version();
+    fake.state.lock().split(&"m".into(), false);
+    let fetched = async {
+        while fake.routing.map().version() == old {
+            watch.next().await.unwrap();
+        }
+    };
+    timeout(Duration::from_secs(300), fetched).await.expect("the watch never asks the new partition");
 }
