@@ -357,6 +357,9 @@ impl Settings {
         if self.recreates_keyspaces && (self.workloads.is_empty() || !self.endpoints.is_empty()) {
             return refuse("--workload keyspaces needs another workload, and a cluster of the drill's own".to_owned());
         }
+        if self.feature_level.is_some() && self.beside.is_none() {
+            return refuse("--feature-level needs --beside with the program of another release".to_owned());
+        }
         if !self.endpoints.is_empty() {
             let own = self.faults.iter().find(|fault| !fault.is_admin_request());
             if let Some(fault) = own {

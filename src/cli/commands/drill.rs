@@ -93,7 +93,7 @@ pub struct Drill {
     beside: Option<PathBuf>,
     /// With --beside: all nodes begin with the other program, and form a cluster with this feature level. Then some are
     /// restarted with this program [default: the highest level that the other program knows]
-    #[arg(long, value_name = "LEVEL", requires = "beside", value_parser = clap::value_parser!(u32).range(1..))]
+    #[arg(long, value_name = "LEVEL", value_parser = clap::value_parser!(u32).range(1..))]
     feature_level: Option<u32>,
 }
 
