@@ -154,5 +154,5 @@ fn an_etcd_with_automatic_certificates_is_imported() {
         setup.etcd_with("--auto-tls --data-dir data", &url, "--insecure-transport=false --insecure-skip-tls-verify");
     // Its key is on the curve P-521.
     let result = setup.import(&format!("{url} --source-cacert data/fixtures/client/cert.pem"));
-    assert_eq!(missing(&result), ["public"]);
+    assert_eq!(missing(&result), [""; 0], "the etcd asks for no login, so no key becomes public");
 }
