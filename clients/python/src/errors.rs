@@ -1,7 +1,7 @@
 //! Errors of the Rust library as exceptions.
 
 use meridian::{
-    client::{Error, ErrorKind, Outcome, },
+    client::{Error, ErrorKind, Outcome},
     error,
 };
 use pyo3::{

@@ -17,7 +17,7 @@ use crate::{
 };
 use bytes::Bytes;
 use meridian::{
-    client::{Client, Error, Expected, Keyspace, ErrorKind},
+    client::{Client, Error, ErrorKind, Expected, Keyspace},
     error, key,
 };
 use pyo3::{exceptions::PyTypeError, prelude::*};

@@ -1,7 +1,7 @@
 //! The time of one call. It begins with the call, so it includes connecting and the wait for the client's thread.
 
 use meridian::{
-    client::{Error, Outcome, ErrorKind},
+    client::{Error, ErrorKind, Outcome},
     error,
 };
 use std::time::{Duration, Instant};

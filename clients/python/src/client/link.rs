@@ -6,7 +6,7 @@
 use super::call::{Call, Deadline, Limit};
 use crate::errors;
 use meridian::{
-    client::{Builder, Client, DEADLINE_DEFAULT, Error, Outcome, ErrorKind},
+    client::{Builder, Client, DEADLINE_DEFAULT, Error, ErrorKind, Outcome},
     error,
 };
 use parking_lot::Mutex;

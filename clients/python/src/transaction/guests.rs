@@ -6,7 +6,7 @@
 
 use crate::client::{Call, Cluster, Deadline, Link};
 use meridian::{
-    client::{Error, Outcome, ErrorKind},
+    client::{Error, ErrorKind, Outcome},
     error,
 };
 use parking_lot::Mutex;

@@ -18,7 +18,7 @@ use crate::{
 };
 use guests::Guests;
 use meridian::{
-    client::{Client, Error, Keyspace, Outcome, ErrorKind, Transaction},
+    client::{Client, Error, ErrorKind, Keyspace, Outcome, Transaction},
     error,
 };
 use pyo3::{IntoPyObjectExt as _, exceptions::PyRuntimeError, prelude::*};
