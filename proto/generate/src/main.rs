@@ -51,12 +51,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     let mut etcd = protox::compile([ETCD], [proto])?;
     etcd.file.iter_mut().for_each(|file| file.source_code_info = None);
     fs::write(out.join("etcd.bin"), etcd.encode_to_vec())?;
-    tonic_prost_build::configure()
-        .out_dir(&out)
-        .bytes(".")
-        .build_client(false)
-        .build_server(false)
-        .compile_fds(etcd)?;
+    tonic_prost_build::configure().out_dir(&out).bytes(".").build_client(false).build_server(false).compile_fds(etcd)?;
 
     let generated = GENERATED.map(|name| format!("../src/{name}"));
     let mut fingerprints = String::new();
