@@ -65,7 +65,8 @@ pub fn check_not_held(node: &Node) -> Result<(), Error> {
 #[cold]
 fn why_held(node: &Node) -> String {
     let map = node.routing.map();
-    let (level, oldest) = (map.feature_level(), Level::OLDEST);
+    let level = map.feature_level();
+    let oldest = Level::OLDEST;
     let state =
         format!("this node is starting, and first raises the feature level of its cluster from {level} to {oldest}");
 
@@ -95,7 +96,8 @@ pub fn raise_old_level(node: &Node) -> BoxFuture<'_, Result<(), Error>> {
             return Ok(());
         }
 
-        let (from, to) = (node.routing.look().feature_level(), Level::OLDEST);
+        let from = node.routing.look().feature_level();
+        let to = Level::OLDEST;
         tracing::info!(%from, %to, "this node opens its partitions when the feature level of the cluster is raised");
         tokio::select! {
             biased;
@@ -150,7 +152,8 @@ async fn check_releases(node: &Node) -> Result<(), Error> {
         return Ok(());
     }
 
-    let (level, nodes) = (map.feature_level(), too_old.join(", "));
+    let level = map.feature_level();
+    let nodes = too_old.join(", ");
     let message = format!(
         "the cluster has feature level {level}, and these nodes run a release before 0.8: {nodes}. This release cannot run \
          beside them. Either upgrade all nodes to 0.8 first, or stop all nodes and start them with this release"
