@@ -127,10 +127,7 @@ impl Op {
             | Self::Close { .. }
             | Self::Forget(_)
             | Self::Etcd(_) => &[],
-            Self::Step(step) => match &step.phase {
-                Phase::Prepare(prepare) => &prepare.items,
-                Phase::Cancel { .. } | Phase::Decide(_) | Phase::Finish { .. } => &[],
-            },
+            Self::Step(step) => step.items(),
             Self::Transaction(transaction) => &transaction.items,
         }
     }

@@ -1,6 +1,9 @@
 //! The rows and ranges that a part of a transaction would lock. Leaders compare them before anything is logged.
 
-use super::step::{Phase, Step};
+use super::{
+    step::{Phase, Step},
+    store::KeySet,
+};
 use bytes::Bytes;
 use meridian_base::key::Span;
 use std::collections::BTreeSet;
@@ -34,6 +37,12 @@ impl Footprint {
             .next()
             .or_else(|| self.written_of(other))
             .or_else(|| other.written_of(self))
+    }
+
+    /// Whether it writes one of these keys.
+    #[must_use]
+    pub fn writes_any(&self, keys: &KeySet) -> bool {
+        self.writes.iter().any(|key| keys.contains(key))
     }
 
     /// A key that this one writes, and `reader` reads.

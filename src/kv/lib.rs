@@ -117,7 +117,7 @@ pub use session::{SESSION_AHEAD_MAX_MS, SessionLimits};
 pub use snapshot::{FREEZE_EXAMINED_MAX, Restore, SnapshotError};
 pub use step::{Anchor, Outline, Part, Phase, Prepare, Step, Verdict};
 pub use store::{
-    Changes, ChangesSpec, Child, EtcdExport, EtcdRead, EtcdView, EventBudget, EventFilter, NoChanges, NoRows,
+    Changes, ChangesSpec, Child, EtcdExport, EtcdRead, EtcdView, EventBudget, EventFilter, KeySet, NoChanges, NoRows,
     OpenTransaction, Page, PastPage, SCAN_EXAMINED_MAX, ScanSpec, ScannedRow, Store, StoreConfig, end_transactions,
 };
 pub use table::{Change as RowChange, Expiry, Garbage, PREFETCH_ROWS_MAX, Position, Row, RowRef, Scrubbed};

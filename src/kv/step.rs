@@ -174,6 +174,15 @@ impl Step {
         matches!(&self.phase, Phase::Prepare(prepare) if !prepare.others.is_empty())
     }
 
+    /// The rows that the step prepares to write.
+    #[must_use]
+    pub fn items(&self) -> &[Item] {
+        match &self.phase {
+            Phase::Prepare(prepare) => &prepare.items,
+            Phase::Cancel { .. } | Phase::Decide(_) | Phase::Finish { .. } => &[],
+        }
+    }
+
     /// Whether the step prepares a part that writes one of these keys, or that reads one if `or_reads` is set.
     #[must_use]
     pub fn would_lock(&self, keys: &Span, or_reads: bool) -> bool {

@@ -6,6 +6,7 @@
 //! | `effort` | estimates how long that takes |
 //! | `steps` | applies the steps of transactions over several partitions |
 //! | `locks` | says which rows these transactions lock |
+//! | `key_set` | says whether an entry can change the rows of a read |
 //! | `expiry` | removes rows whose time to live has ended, and tells leaders which rows are due |
 //! | `tidy` | does the upkeep that entries have left over, in steps |
 //! | `reshape` | applies a split, a merge or another change of what the partition owns |
@@ -24,6 +25,7 @@ mod effort;
 mod etcd;
 mod expiry;
 mod groups;
+mod key_set;
 mod locks;
 mod offset;
 mod past;
@@ -37,6 +39,7 @@ mod tidy;
 
 pub use changes::{Changes, ChangesSpec, NoChanges};
 pub use etcd::{EtcdExport, EtcdRead, EtcdView, EventBudget, EventFilter};
+pub use key_set::KeySet;
 pub use locks::OpenTransaction;
 pub use past::{NoRows, PastPage};
 pub use reshape::Child;

@@ -160,3 +160,52 @@ fn different_states_have_different_digests() {
     };
     assert_ne!(with_session(1), with_session(2));
 }
+
+/// The keys of a read, for [`Store::may_change`].
+fn keys_of(row: &Bytes, range: &Span) -> KeySet {
+    let rows = vec![RowCheck { key: row.clone(), condition: Condition::Any, read_at: 0 }];
+    let ranges = vec![RangeCheck { span: range.clone(), tokens: None, rows: 0, read_at: 0 }];
+    KeySet::of(&Checks { rows, ranges })
+}
+
+fn entry_at(ms: u64, ops: Vec<Op>, quota: UpkeepQuota) -> Entry {
+    let writes = ops.into_iter().map(|op| Write { session: None, op }).collect();
+    Entry::decode(&Command { stamp: version_at(ms), writes }.encode_with(quota)).unwrap()
+}
+
+proptest! {
+    #[test]
+    fn an_entry_changes_only_the_rows_that_it_may_change(
+        (row, range) in (any_key(), any_span()),
+        entries in prop::collection::vec((0..8_u64, prop::collection::vec(any_op(), 0..3), any::<bool>()), 1..40),
+    ) {
+        let keys = keys_of(&row, &range);
+        let is_read = |(key, _): &(Bytes, Row)| *key == row || range.contains(key);
+        let read = |store: &Store| rows(store).into_iter().filter(is_read).collect::<Vec<_>>();
+
+        let mut log = Log::all();
+        for (passed_ms, ops, has_quota) in entries {
+            log.now_ms += passed_ms;
+            log.index += 1;
+            let entry = entry_at(log.now_ms, ops, if has_quota { UpkeepQuota::STEP } else { UpkeepQuota::NONE });
+
+            let before = read(&log.store);
+            let may_change = log.store.may_change(&entry, &keys);
+            log.store.apply(log.index, &entry);
+            prop_assert!(may_change || read(&log.store) == before, "{entry:?}");
+        }
+    }
+}
+
+#[test]
+fn writes_of_other_rows_do_not_count_and_neither_does_an_expiry_without_a_quota() {
+    let keys = keys_of(&"a".into(), &span("m", Some("p")));
+    let mut log = Log::all();
+    log.single(item("n", Action::PutFor { value: Bytes::new(), lifetime: Lifetime { ms: 10, lease: 0 } }));
+
+    let delete_range = Op::DeleteRange { span: span("b", Some("m")), tokens: None, versioned: true };
+    let others = vec![Op::Single(put("p", "1")), delete_range, Op::Close { until: 1 }];
+    let may_change = |ms, quota| log.store.may_change(&entry_at(START_MS + ms, others.clone(), quota), &keys);
+    assert!(!may_change(9, UpkeepQuota::STEP) && !may_change(10, UpkeepQuota::NONE));
+    assert!(may_change(10, UpkeepQuota::STEP));
+}
