@@ -1,4 +1,5 @@
 //! The time of a node, and the stamps that it gives to log entries.
 
+mod filter;
 pub(crate) mod hlc;
 pub(crate) mod time;

@@ -21,7 +21,10 @@
 //! No promise about reads and writes depends on this clock: `kv` raises every stamp above the last version of its
 //! partition. If most clocks are wrong when all nodes start, rows with a time to live end too early or too late.
 
-use super::hlc::{Hlc, first_stamp};
+use super::{
+    filter::LeastDelayed,
+    hlc::{Hlc, first_stamp},
+};
 use bytes::Bytes;
 use meridian_base::{
     key::{NodeId, VERSION_COUNTER_BITS, Version},
@@ -99,6 +102,8 @@ struct Told {
     /// What its clock and its wall clock were ahead of [`Clock::elapsed`] here.
     time: i64,
     wall: i64,
+    /// The same for its wall clock, without the notices that were read late.
+    filtered_wall: LeastDelayed,
     /// It has run for more than [`STARTING`], so its clock was compared with others.
     is_settled: bool,
     heard: Duration,
@@ -168,8 +173,12 @@ impl NodeTime {
     fn heard(&self, node: NodeId, (time_ms, wall_ms): (u64, u64), is_settled: bool) {
         let heard = self.clock.elapsed();
         let offset = |ms| signed(ms) - millis(heard);
-        let told = Told { time: offset(time_ms), wall: offset(wall_ms), is_settled, heard };
-        self.steering.lock().others.insert(node, told);
+        let wall = offset(wall_ms);
+
+        let others = &mut self.steering.lock().others;
+        let earlier = others.get(&node).map(|told| told.filtered_wall);
+        let filtered_wall = earlier.map_or_else(|| LeastDelayed::new(wall), |filter| filter.with(wall, heard));
+        others.insert(node, Told { time: offset(time_ms), wall, filtered_wall, is_settled, heard });
     }
 
     /// Takes a [notice](Self::notice) of another node. Returns what follows it in the message.
@@ -242,7 +251,8 @@ impl NodeTime {
             }
             after
         } else {
-            let goal = median(steering.others.values().map(|told| told.wall).chain([own_wall]), before);
+            let walls = steering.others.values().map(|told| told.filtered_wall.offset());
+            let goal = median(walls.chain([own_wall]), before);
             // A long pause allows no large step: the notices after it are old.
             let most = millis(passed.min(HEARD_MAX) / SLEW).max(1);
             goal.clamp(before.saturating_sub(most), before.saturating_add(most))
@@ -354,6 +364,20 @@ mod tests {
         clock.pass(&time, 10_000, &others);
         let right = 100 * HOUR_MS + 20_000;
         assert!((right + 400..=right + 600).contains(&time.now_ms()), "{}", time.now_ms());
+    }
+
+    #[test]
+    fn a_node_that_has_stood_still_is_not_set_back_by_the_notices_that_have_waited() {
+        let right = 100 * HOUR_MS;
+        let (clock, time) = start(right);
+        clock.pass(&time, 20_000, &[(right - 1_000, right - 1_000); 2]);
+
+        let sent = clock.wall_ms();
+        clock.set_wall(sent + 600);
+        clock.0.lock().1 += 600;
+        [2, 3].into_iter().for_each(|node| time.heard(NodeId(node), (sent, sent), true));
+        time.steer(3);
+        assert_eq!(time.now_ms(), sent + 600);
     }
 
     #[test]
