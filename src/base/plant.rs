@@ -317,7 +317,9 @@ bugs! {
     ChangeReturnsEarly = "change-returns-early", "release 0.5", "the drill (a write in a dropped keyspace)";
     /// A strong read of several partitions shows each one at a moment of its own.
     TornReads = "torn-reads", "release 0.7", "bank (a sum or a count that never existed)";
-    /// A read of busy rows takes the earliest time of its partitions.
+    /// A read of busy rows returns them although a write has ended one of its pauses.
+    BrokenPauseBelieved = "broken-pause-believed", "release 0.8", "bank (a sum or a count that never existed)";
+    /// A scan with a snapshot takes the earliest time of its partitions.
     MomentOfEarliestPart = "moment-of-earliest-part", "a stale snapshot", "bank (a read without an acknowledged batch)";
     /// A leader with a full disk overlooks that its successor is drained, and a drained leader that its successor is full.
     SuccessorByOneFault = "successor-by-one-fault", "release 0.5", "terms under faults that last";

@@ -1,9 +1,6 @@
 //! The options `--at`, `--snapshot` and `--separate-moments`, which choose the moment that a command reads.
 
-use super::{
-    output::print_message,
-    row_end::{utc_ms, utc_text},
-};
+use super::row_end::{utc_ms, utc_text};
 use clap::Args;
 use meridian_client::Time;
 use meridian_env::{Clock as _, SystemClock};
@@ -56,31 +53,10 @@ pub struct MomentArgs {
     separate_moments: bool,
 }
 
-/// Warns once if an answer is not one moment, although its level promises that.
-#[derive(Debug)]
-pub struct MomentWarning {
-    is_due: bool,
-}
-
 impl MomentArgs {
-    /// Puts the choice into the options of a read. `skips`: it may leave out partitions.
-    pub const fn apply(self, read: &mut v1::ReadOptions, skips: bool) -> MomentWarning {
+    /// Puts the choice into the options of a read.
+    pub const fn apply(self, read: &mut v1::ReadOptions) {
         read.separate_moments = self.separate_moments;
-        MomentWarning { is_due: !self.separate_moments && !skips }
-    }
-}
-
-impl MomentWarning {
-    /// Looks at the next answer.
-    pub fn note(&mut self, reads: &[v1::ReadInfo]) {
-        let is_strong =
-            |read: &v1::ReadInfo| matches!(read.consistency(), v1::Consistency::Linearizable | v1::Consistency::Lease);
-        if self.is_due && reads.iter().any(|read| is_strong(read) && !read.one_moment) {
-            self.is_due = false;
-            print_message(
-                "warning: the partitions were read at different moments; with --snapshot, the command fails instead and says why",
-            );
-        }
     }
 }
 

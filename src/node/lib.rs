@@ -30,6 +30,7 @@
 //! | When may a replica answer a read? | `partition::read_rule` |
 //! | How does a write reach the log? | [`partition`] |
 //! | Where do requests wait for locked rows? | `machines::lock_waits`; transactions in `machines::prepare_queue` |
+//! | How does a read of several partitions pause writes? | `machines::pauses`, `partition::pausing` |
 //! | What time is it? | `clock::time`, which gives log entries their stamps |
 //! | Who removes rows whose time to live has ended? | each log entry; if none comes, `upkeep::expiry` writes one |
 //! | Who refuses requests when a node is overloaded or full? | `limits::admission` for writes, `limits::memory_table` for requests and answers |
@@ -109,6 +110,7 @@ pub use limits::request_ledger::SMALL_CALL_BYTES;
 pub use limits::response_budget::{HeldBytes, ResponseBudget, SMALL_RESPONSE_BYTES};
 pub use loading::{ProgressMeter, Start};
 pub use machines::lock_waits::{LockWaiter, LockWaits, QueuedPart, lock_deadline};
+pub use machines::pauses::{Pause, Pauses};
 pub use machines::prepare_queue::{PrepareQueue, Turn};
 pub use machines::watchers::{Watcher, WatcherSet, Watchers};
 pub use machines::{DriverMachine, NewChildren, PartitionMachine};

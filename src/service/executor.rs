@@ -316,9 +316,10 @@ pub fn short_range_rows(op: &Op) -> Option<usize> {
 /// Most rows of a verify that shares a bundle.
 const SHORT_VERIFY_ROWS_MAX: usize = 16;
 
-/// Whether this is a verify that can share a bundle: it checks a few rows, and no range.
+/// Whether this is a verify that can share a bundle: it checks a few rows and no range, and pauses nothing.
 pub(crate) fn is_short_verify(op: &Op) -> bool {
-    matches!(op, Op::Verify(op::Verify { request, .. }) if request.ranges.is_empty() && request.checks.len() <= SHORT_VERIFY_ROWS_MAX)
+    let Op::Verify(op::Verify { request, pause: None, .. }) = op else { return false };
+    request.ranges.is_empty() && request.checks.len() <= SHORT_VERIFY_ROWS_MAX
 }
 
 /// Whether a request with this operation can change rows.

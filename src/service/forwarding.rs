@@ -19,7 +19,7 @@ use bytes::Bytes;
 use futures_util::{FutureExt as _, future::BoxFuture};
 use meridian_base::{
     error::{Error, ErrorKind, Outcome},
-    key::{NodeId, PartitionId},
+    key::{NodeId, PartitionId, Version, version_at},
     plant::{Bug, planted},
 };
 use meridian_client::{
@@ -48,6 +48,22 @@ struct TraceHeaders {
     traceparent: String,
     #[prost(string, tag = "1001")]
     tracestate: String,
+}
+
+/// The step of a pause, which follows a verify in the same way.
+#[derive(Clone, PartialEq, prost::Message)]
+struct PauseTrailer {
+    #[prost(oneof = "op::PauseStep", tags = "1002, 1003")]
+    step: Option<op::PauseStep>,
+}
+
+/// Decodes a single request that another node has passed on.
+pub(super) fn decode_request(body: Bytes) -> Result<op::Request, prost::DecodeError> {
+    let mut request = op::Request::decode(body.clone())?;
+    if let Some(Op::Verify(verify)) = &mut request.op {
+        verify.pause = PauseTrailer::decode(body)?.step.map(Box::new);
+    }
+    Ok(request)
 }
 
 /// The span of the node that has passed this request on.
@@ -142,8 +158,8 @@ impl Caller for Forwarder {
         metrics::counter!(meridian_telemetry::READ_MOMENTS_TOTAL, "outcome" => how).increment(1);
     }
 
-    fn note_torn_read(&self, error: &str) {
-        self.executor.node.note_torn_read(error);
+    fn pause_stamp(&self) -> Option<Version> {
+        Some(version_at(self.executor.node.now_ms()))
     }
 
     fn hold(&self, bytes: Bytes) -> Bytes {
@@ -234,6 +250,9 @@ impl Forwarder {
         let mut body = request.encode_to_vec();
         if let Some((traceparent, tracestate)) = Span::headers() {
             body.extend(TraceHeaders { traceparent, tracestate }.encode_to_vec());
+        }
+        if let Some(Op::Verify(op::Verify { pause: Some(step), .. })) = &request.op {
+            body.extend(PauseTrailer { step: Some(**step) }.encode_to_vec());
         }
         let body = Bytes::from(body);
         let answer = self.executor.node.endpoint().call(to, Kind::ClientRequest, body, patience).await;

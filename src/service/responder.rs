@@ -413,7 +413,7 @@ impl Service for ForwardedRequests {
     fn handle(&self, from: NodeId, body: Bytes, reply: Reply) {
         let Some(responder) = self.0.upgrade() else { return };
         let span = forwarding::span_of(&body);
-        match op::Request::decode(body) {
+        match forwarding::decode_request(body) {
             Ok(request) if is_answered_here(&request) => {
                 env::spawn(async move {
                     let answer = span.run(responder.reply(request)).await.encode_to_vec();

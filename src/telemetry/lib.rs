@@ -72,8 +72,8 @@ catalogue! {
     READ_SERVED_TOTAL: counter = "meridian_read_served_total";
     /// Staleness that BOUNDED reads report to clients.
     READ_STALENESS_SECONDS: histogram = "meridian_read_staleness_seconds";
-    /// Strong reads of several partitions that this node has routed. Label `outcome`: `verified`, `at_time` for busy rows, or
-    /// `several` if the answer is not one moment.
+    /// Strong reads of several partitions that this node has routed. Label `outcome`: `verified`, `paused` if the rows were
+    /// busy, or `failed` if they changed until the deadline.
     READ_MOMENTS_TOTAL: counter = "meridian_read_moments_total";
     /// Rows returned by scans.
     SCAN_ROWS_RETURNED_TOTAL: counter = "meridian_scan_rows_returned_total";

@@ -19,8 +19,9 @@ use std::{
     str::FromStr,
 };
 
-/// Findings of the last release that are gone on purpose. This one occurred only below feature level 4.
-const REMOVED_FINDINGS: [&str; 1] = ["etcd_watches_refused"];
+/// Findings of the last release that are gone on purpose. The first occurred only below feature level 4. The reads that the
+/// second reported are now right, or fail.
+const REMOVED_FINDINGS: [&str; 2] = ["etcd_watches_refused", "torn_reads"];
 
 /// A line of `metrics.txt` has the name of a metric. If every node shows the metric, its type and its labels follow.
 #[tokio::test]

@@ -3,35 +3,47 @@
 
 use crate::{
     client::{DEADLINE, Writer, ask},
-    dense::lost_majority::findings,
+    gateways::router,
     world::{Settings, World, simulate},
 };
 use bytes::Bytes;
+use futures_util::{TryStreamExt as _, future::join_all};
 use meridian_base::{
     error::{Error, ErrorKind},
-    key::{Layout, NodeId},
+    key::{Layout, NodeId, Span},
 };
-use meridian_log::memory::Lose;
-use meridian_node::{Budgets, Measured, SplitAt, limit_disk, split_partition};
-use meridian_placement::{SplitPoints, diagnosis::Kind};
+use meridian_kv as kv;
+use meridian_log::memory::{Lose, SyncTime};
+use meridian_node::{Budgets, Measured, Pause, SplitAt, limit_disk, split_partition};
+use meridian_placement::SplitPoints;
 use meridian_proto::{
-    op::{Answer, Op},
+    op::{self, Answer, Op},
     v1,
 };
 use meridian_transport::memory::Shape;
-use std::time::Duration;
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
 use tokio::{
     task::JoinSet,
-    time::{Instant, sleep},
+    time::{Instant, sleep, timeout},
 };
 
 crate::scenarios! {
     quiet_rows_are_one_moment_without_a_log_entry,
-    busy_rows_are_one_moment_and_their_history_ends_soon,
+    busy_rows_are_one_moment_without_a_history,
+    a_client_hands_each_page_of_busy_rows_to_a_node,
+    reads_agree_with_single_gets_beside_a_slow_disk,
+    readers_and_writers_of_all_kinds_take_turns,
+    a_reader_that_leaves_or_stalls_holds_up_writers_only_briefly,
     a_snapshot_outlasts_a_split_and_a_failover,
     a_read_needs_no_quorum_outside_its_range,
     rows_that_are_deleted_on_full_nodes_are_one_moment,
-    rows_that_outrun_their_history_are_read_and_reported,
+    a_far_reader_gets_busy_rows_or_the_cause,
 }
 
 const KEYSPACE: &str = "board";
@@ -75,6 +87,26 @@ async fn write_together(world: &World, writer: &mut Writer, writes: impl IntoIte
     let session = Some(writer.next());
     let batch = v1::BatchRequest { keyspace: KEYSPACE.into(), items, atomic: true, session, ..Default::default() };
     ask(world, 1, Op::Write(batch), DEADLINE).await.expect("readers do not stop writers");
+}
+
+fn put(key: &str, value: u64) -> v1::PutRequest {
+    let value = value.to_string().into();
+    v1::PutRequest { keyspace: KEYSPACE.into(), key: key.to_owned().into(), value, ..Default::default() }
+}
+
+/// Writes 1, 2, 3 and so on to one row, and counts the writes.
+async fn count_up(world: World, key: &'static str, writes: Arc<AtomicU64>) {
+    for value in 1..=u64::MAX {
+        ask(&world, 1, Op::Put(put(key, value)), DEADLINE).await.expect("readers do not stop writers");
+        writes.fetch_add(1, Ordering::Relaxed);
+    }
+}
+
+/// The leader of each partition of the keyspace, in the order of their keys.
+fn leaders(world: &World) -> Vec<u64> {
+    let map = world.map().expect("formed");
+    let keyspace = map.keyspace_by_name(KEYSPACE).expect("created").id;
+    map.partitions_of(keyspace).map(|one| world.leader_of(one.id).expect("led")).collect()
 }
 
 /// The values that a read has found.
@@ -154,33 +186,207 @@ fn quiet_rows_are_one_moment_without_a_log_entry() {
     }
 }
 
-fn busy_rows_are_one_moment_and_their_history_ends_soon() {
+fn busy_rows_are_one_moment_without_a_history() {
     for layout in [Layout::Ordered, Layout::Hashed] {
         simulate(2, Settings::default(), async |world| {
             let writer = form(&world, 3, layout).await;
             let mut writing = JoinSet::new();
             writing.spawn(write_on(world.clone(), writer));
 
-            let mut at_a_time = 0;
-            for op in all_reads(&v1::ReadOptions::default()).into_iter().cycle().take(90) {
+            let ops = [all_reads(&v1::ReadOptions::default()), all_reads(&snapshot())].concat();
+            for op in ops.into_iter().cycle().take(90) {
                 let found = read(&world, 2, op).await.expect("writers do not stop readers");
                 assert!(found.is_one_moment() && !found.is_torn(), "{found:?}");
-                at_a_time += u64::from(found.reads[0].moment != 0);
-            }
-            assert!(at_a_time > 0 && history_bytes(&world) > 0);
-
-            // The old behaviour keeps no history.
-            let separate = v1::ReadOptions { separate_moments: true, ..Default::default() };
-            let until = Instant::now() + HOLDS_END_WITHIN;
-            while Instant::now() < until {
-                let found = read(&world, 2, Op::Scan(scan(&separate))).await.expect("read");
-                assert!(!found.is_one_moment());
-                sleep(Duration::from_millis(500)).await;
             }
             assert_eq!(history_bytes(&world), 0);
+
+            let separate = v1::ReadOptions { separate_moments: true, ..Default::default() };
+            assert!(!read(&world, 2, Op::Scan(scan(&separate))).await.expect("read").is_one_moment());
             assert!(writing.try_join_next().is_none());
         });
     }
+}
+
+fn a_client_hands_each_page_of_busy_rows_to_a_node() {
+    for layout in [Layout::Ordered, Layout::Hashed] {
+        simulate(8, Settings::default(), async |world| {
+            let writer = form(&world, 3, layout).await;
+            let mut writing = JoinSet::new();
+            writing.spawn(write_on(world.clone(), writer));
+            let client = router(&world).await;
+
+            // In an ordered keyspace, each page of three rows has two partitions.
+            let first = v1::ScanRequest { page_rows: 3, ..scan(&v1::ReadOptions::default()) };
+            let mut reversed = v1::ScanRequest { limit: Some(5), ..first.clone() };
+            reversed.set_order(v1::Order::Descending);
+            let skipping = v1::ScanRequest { offset: 1, ..first.clone() };
+            let cases = [(first, "abhixy"), (reversed, "yxihb"), (skipping, "bhixy")];
+
+            for (request, expected) in cases.into_iter().cycle().take(30) {
+                let pages: Vec<_> = client.scan_pages(request, DEADLINE).try_collect().await.expect("read");
+                let keys: Vec<u8> = pages.iter().flat_map(|page| &page.rows).map(|row| row.key[0]).collect();
+                assert_eq!(keys, expected.as_bytes(), "{layout:?}");
+                for rows in pages.iter().map(|page| &page.rows) {
+                    assert!(rows.iter().all(|row| row.value == rows[0].value), "{rows:?}");
+                }
+            }
+        });
+    }
+}
+
+/// Two counters, of which the first has a slow disk. Its writes get their versions long before they can be read, so no
+/// version is a moment of both.
+fn reads_agree_with_single_gets_beside_a_slow_disk() {
+    simulate(9, Settings { replicas: 1, ..Settings::default() }, async |world| {
+        form(&world, 7, Layout::Ordered).await;
+        let hosts = leaders(&world);
+        assert_ne!(hosts[0], hosts[2]);
+        let slow = Duration::from_millis(40);
+        world.set_pace(hosts[0], SyncTime { min: slow, max: slow, slow_share: 0.0, slow_max: slow });
+        let mut writing = JoinSet::new();
+        for key in ["a", "x"] {
+            writing.spawn(count_up(world.clone(), key, Arc::default()));
+        }
+
+        let until = Instant::now() + Duration::from_secs(5);
+        let get = async |keys: &[&'static str]| -> Vec<u64> {
+            let keys = keys.iter().map(|key| Bytes::from(*key)).collect();
+            let get = v1::BatchGetRequest { keyspace: KEYSPACE.into(), keys, ..Default::default() };
+            let found = read(&world, 2, Op::BatchGet(get)).await.expect("read");
+            found.values.iter().map(|value| str::from_utf8(value).unwrap().parse().unwrap()).collect()
+        };
+        let read_together = async {
+            let mut states = Vec::new();
+            while Instant::now() < until {
+                states.push(get(&["a", "x"]).await);
+            }
+            states
+        };
+        let read_apart = async {
+            let mut bounds = Vec::new();
+            while Instant::now() < until {
+                let x_at_least = get(&["x"]).await[0];
+                bounds.push((x_at_least, get(&["a"]).await[0]));
+            }
+            bounds
+        };
+        let (states, bounds) = tokio::join!(biased; read_together, read_apart);
+
+        assert!(states.len() > 20 && states.last().unwrap()[0] > 20, "{states:?}");
+        for (x_at_least, a_at_most) in bounds {
+            let impossible = states.iter().find(|state| state[0] > a_at_most && state[1] < x_at_least);
+            assert_eq!(impossible, None, "x was {x_at_least} before a was above {a_at_most}");
+        }
+    });
+}
+
+/// Writes rows that expire at once, each under a new key.
+async fn write_expiring(world: World, writes: Arc<AtomicU64>) {
+    for number in 0..u64::MAX {
+        let put = v1::PutRequest { ttl_ms: 30, ..put(&format!("c{number}"), 0) };
+        ask(&world, 3, Op::Put(put), DEADLINE).await.expect("readers do not stop writers");
+        writes.fetch_add(1, Ordering::Relaxed);
+    }
+}
+
+/// Writes two rows of different partitions together.
+async fn write_pairs(world: World, name: &'static str, writes: Arc<AtomicU64>) {
+    let mut writer = Writer::open(&world, name).await;
+    for value in 1..=u64::MAX {
+        let pair = ["b", "y"].map(|key| v1::PutRequest { keyspace: String::new(), ..put(key, value) });
+        write_together(&world, &mut writer, pair.map(v1::batch_item::Op::Put)).await;
+        writes.fetch_add(1, Ordering::Relaxed);
+    }
+}
+
+fn readers_and_writers_of_all_kinds_take_turns() {
+    const PHASE: Duration = Duration::from_secs(4);
+
+    for layout in [Layout::Ordered, Layout::Hashed] {
+        simulate(10, Settings::default(), async |world| {
+            form(&world, 3, layout).await;
+            let counters: [Arc<AtomicU64>; 3] = Default::default();
+            let mut writing = JoinSet::new();
+            for key in ["a", "b", "h", "x"] {
+                writing.spawn(count_up(world.clone(), key, Arc::clone(&counters[0])));
+            }
+            for name in ["first", "second"] {
+                writing.spawn(write_pairs(world.clone(), name, Arc::clone(&counters[1])));
+            }
+            writing.spawn(write_expiring(world.clone(), Arc::clone(&counters[2])));
+
+            let read_on = async |n: u64, until: Instant| {
+                let mut reads = 0;
+                for op in all_reads(&v1::ReadOptions::default()).into_iter().cycle() {
+                    if Instant::now() >= until {
+                        break;
+                    }
+                    let found = read(&world, 1 + n % 3, op).await.expect("writers do not stop readers");
+                    assert!(found.values.len() < 50, "rows expire beside readers: {found:?}");
+                    reads += 1;
+                }
+                reads
+            };
+            let phase = async |readers: u64| {
+                let until = Instant::now() + PHASE;
+                let (reads, ()) = tokio::join!(biased; join_all((0..readers).map(|n| read_on(n, until))), sleep(PHASE));
+                (reads, counters.each_ref().map(|writes| writes.swap(0, Ordering::Relaxed)))
+            };
+
+            let (_, alone) = phase(0).await;
+            for (readers, slower) in [(1, 2), (12, 6)] {
+                let (reads, writes) = phase(readers).await;
+                assert!(reads.iter().all(|reads| *reads >= 10), "{reads:?}");
+                assert!(
+                    writes.iter().zip(alone).all(|(writes, alone)| writes * slower >= alone),
+                    "{writes:?} {alone:?}"
+                );
+            }
+            assert!(writing.try_join_next().is_none());
+        });
+    }
+}
+
+fn a_reader_that_leaves_or_stalls_holds_up_writers_only_briefly() {
+    const LAPSE: Duration = Duration::from_millis(200);
+
+    let disks = SyncTime { slow_share: 0.0, ..SyncTime::default() };
+    simulate(11, Settings { disks, ..Settings::default() }, async |world| {
+        form(&world, 3, Layout::Ordered).await;
+        let time_of_put = async |key| {
+            let began = Instant::now();
+            ask(&world, 1, Op::Put(put(key, 1)), DEADLINE).await.expect("put");
+            began.elapsed()
+        };
+
+        // Callers give up in each step of a read.
+        let mut writing = JoinSet::new();
+        for key in ["a", "h", "x"] {
+            writing.spawn(count_up(world.clone(), key, Arc::default()));
+        }
+        let responder = world.life(2).expect("runs").responder;
+        for ms in 1..40 {
+            let [_, count, _] = all_reads(&v1::ReadOptions::default());
+            let request = op::Request { op: Some(count), ..Default::default() };
+            let read = responder.answer(request, Instant::now() + DEADLINE);
+            let _left = world.on(2, timeout(Duration::from_millis(ms), read)).await;
+            assert!(time_of_put("b").await < LAPSE / 2, "after {ms} ms");
+        }
+        writing.shutdown().await;
+
+        // A node begins a pause, and is not heard of again.
+        let map = world.map().expect("formed");
+        let first = map.locate(map.keyspace_by_name(KEYSPACE).expect("created").id, b"a").expect("exists").id;
+        let leader = world.leader_of(first).expect("led");
+        let partition = world.node(leader).partition(first).expect("open");
+        let range = kv::RangeCheck { span: Span::prefix(&"a".into()), tokens: None, rows: 0, read_at: 0 };
+        let keys = Arc::new(kv::KeySet::of(&kv::Checks { rows: Vec::new(), ranges: vec![range] }));
+        let pause = Pause { id: 1, since: 0, keys, until: Instant::now() + LAPSE };
+        assert!(world.on(leader, partition.begin_pause(pause, &|_| {})).await);
+
+        assert!(time_of_put("b").await < LAPSE / 4, "another row");
+        assert!((LAPSE / 2..LAPSE * 5 / 4).contains(&time_of_put("a").await));
+    });
 }
 
 fn a_snapshot_outlasts_a_split_and_a_failover() {
@@ -221,9 +427,7 @@ fn a_snapshot_outlasts_a_split_and_a_failover() {
 fn a_read_needs_no_quorum_outside_its_range() {
     simulate(4, Settings { replicas: 1, ..Settings::default() }, async |world| {
         form(&world, 7, Layout::Ordered).await;
-        let map = world.map().expect("formed");
-        let keyspace = map.keyspace_by_name(KEYSPACE).expect("created").id;
-        let hosts: Vec<u64> = map.partitions_of(keyspace).map(|one| world.leader_of(one.id).expect("led")).collect();
+        let hosts = leaders(&world);
         assert!(!hosts[..2].contains(&hosts[2]), "{hosts:?}");
         world.crash(hosts[2], Lose::All).await;
 
@@ -282,68 +486,47 @@ fn rows_that_are_deleted_on_full_nodes_are_one_moment() {
                 }
             };
             let read_on = async {
-                let mut at_a_time = 0;
                 for op in all_reads(&v1::ReadOptions::default()).into_iter().cycle().take(60) {
                     let found = read(&world, 2, op).await.expect("a full cluster answers reads");
                     assert!(found.is_one_moment() && found.values.len().is_multiple_of(2), "{full:?}: {found:?}");
-                    at_a_time += u64::from(found.reads[0].moment != 0);
                 }
-                assert!(at_a_time > 0, "{full:?}");
             };
             tokio::join!(biased; delete_all, read_on);
         });
     }
 }
 
-/// Gets busy rows on disks that have room for no history, until an answer is not one moment.
-async fn read_until_torn(world: &World) {
-    let mut load = JoinSet::new();
-    for key in ["a", "h", "x"] {
-        let world = world.clone();
-        let put = v1::PutRequest { keyspace: KEYSPACE.into(), key: key.into(), ..Default::default() };
-        load.spawn(async move {
-            loop {
-                ask(&world, 1, Op::Put(put.clone()), DEADLINE).await.expect("put");
-            }
-        });
-    }
-    let measuring = world.clone();
-    load.spawn(async move {
-        loop {
-            measure_disks(&measuring, DISK_BYTES - DISK_BYTES / 40);
-            sleep(Duration::from_millis(1)).await;
-        }
-    });
-
-    let [_, _, get] = all_reads(&v1::ReadOptions::default());
-    for _ in 0..50 {
-        let found = read(world, 2, get.clone()).await.expect("a read is answered, also if it is not one moment");
-        assert_eq!(found.values.len(), KEYS.len());
-        if !found.is_one_moment() {
-            return;
-        }
-    }
-    panic!("the history has always sufficed");
-}
-
-fn rows_that_outrun_their_history_are_read_and_reported() {
+fn a_far_reader_gets_busy_rows_or_the_cause() {
     simulate(7, Settings::default(), async |world| {
         form(&world, 3, Layout::Ordered).await;
-
-        // The reader is far away, so the rows change between its choice of a time and its read.
         for other in [1, 3] {
             world.network().shape(NodeId(2), NodeId(other), Shape::delay(Duration::from_millis(20)));
         }
-        for _ in 0..12 {
-            read_until_torn(&world).await;
-            sleep(Duration::from_secs(1)).await;
+        let mut writing = JoinSet::new();
+        for key in ["a", "h", "x"] {
+            writing.spawn(count_up(world.clone(), key, Arc::default()));
+        }
+        let [_, _, get] = all_reads(&v1::ReadOptions::default());
+        for _ in 0..10 {
+            assert!(read(&world, 2, get.clone()).await.expect("read").is_one_moment());
         }
 
-        let finding = async || findings(&world).await.into_iter().find(|finding| finding.kind == Kind::TornReads);
-        let found = format!("{:?}", finding().await.expect("the doctor reports the reads"));
-        assert!(found.contains("HISTORY_COMPACTED"), "{found}");
+        // A leader with as many pauses as it takes has none for this read, like a leader of release 0.8.
+        let until = Instant::now() + 10 * DEADLINE;
+        for n in world.running() {
+            for (partition, id) in world.node(n).partitions().iter().flat_map(|one| (0..1_024).map(move |id| (one, id)))
+            {
+                let pause = Pause { id, since: 0, keys: Arc::default(), until };
+                drop(world.on(n, timeout(Duration::ZERO, partition.begin_pause(pause, &|_| {}))).await);
+            }
+        }
+        let error = ask(&world, 2, get, DEADLINE).await.expect_err("the rows are never quiet");
+        assert!(error.kind() == ErrorKind::DeadlineExceeded && error.message.contains("changed"), "{error}");
 
-        sleep(Duration::from_secs(62)).await;
-        assert!(finding().await.is_none());
+        let mut degrading = v1::ReadOptions::default();
+        degrading.set_on_unavailable(v1::OnUnavailable::Degrade);
+        let [_, _, get] = all_reads(&degrading);
+        let found = read(&world, 2, get).await.expect("read");
+        assert!(found.reads.iter().all(|read| read.degraded && !read.one_moment), "{found:?}");
     });
 }

@@ -243,6 +243,9 @@ fn provocation(bug: Bug) -> Provocation {
         Bug::LeaseOfOwnLength => new(10, &[Register], &[], one_long_lease, STALE),
         Bug::ChangeReturnsEarly => unreachable!("the drill detects {bug:?}"),
         Bug::TornReads => new(5, &[Transfers], &[], nothing, &["broken-sum", "wrong-count", "not-linearizable"]),
+        Bug::BrokenPauseBelieved => {
+            new(20, &[Transfers], CUTS, nothing, &["broken-sum", "wrong-count", "not-linearizable"])
+        }
         Bug::MomentOfEarliestPart => new(20, &[Transfers], &[], quiet_partitions, &["not-linearizable"]),
         Bug::BatchHalfApplied => new(5, &[Bank], &[], nothing, &["broken-sum"]),
         Bug::FullBatchLosesEntry => new(5, &[Register, Counter], DEATHS, no_snapshots, APART),

@@ -529,10 +529,9 @@ type ReadInfo struct {
 	// again. That happens if the queue is full.
 	WaitsSince uint64 `protobuf:"fixed64,15,opt,name=waits_since,json=waitsSince,proto3" json:"waits_since,omitempty"`
 	// For scans, counts and `BatchGet`: the whole answer shows a state that the keyspace had at one moment. False at weak
-	// levels, with `separate_moments`, and if one moment was impossible.
+	// levels, with `separate_moments` or `SKIP`, and in a degraded answer.
 	OneMoment bool `protobuf:"varint,16,opt,name=one_moment,json=oneMoment,proto3" json:"one_moment,omitempty"`
-	// With `one_moment`: the time at which the rows were read, if they were too busy to be read in the present, or for
-	// `ReadOptions.snapshot`. Otherwise 0.
+	// With `one_moment`: the time at which `ReadOptions.snapshot` reads a scan of several pages. Otherwise 0.
 	Moment        uint64 `protobuf:"fixed64,17,opt,name=moment,proto3" json:"moment,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

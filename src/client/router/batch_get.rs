@@ -161,7 +161,7 @@ impl<C: Caller> Reading for RowsReading<'_, C> {
         Keys::Rows(self.request.keys.clone())
     }
 
-    fn read_present(&mut self) -> BoxFuture<'_, Result<(Answer, Vec<PartRead>), Error>> {
+    fn read(&mut self) -> BoxFuture<'_, Result<(Answer, Vec<PartRead>), Error>> {
         Box::pin(async move {
             let progress = self.router.read_rounds(self.keyspace, &self.request, self.deadline).await?;
             let parts = progress.parts(&self.request.keys);
@@ -169,12 +169,9 @@ impl<C: Caller> Reading for RowsReading<'_, C> {
         })
     }
 
-    fn read_past(&mut self, options: v1::ReadOptions, _: Keys) -> BoxFuture<'_, Result<Option<Answer>, Error>> {
-        Box::pin(async move {
-            let request = v1::BatchGetRequest { options: Some(options), ..self.request.clone() };
-            let progress = self.router.read_rounds(self.keyspace, &request, self.deadline).await?;
-            Ok(Some(Answer::BatchGet(progress.into_reply())))
-        })
+    fn request(&mut self) -> Option<Op> {
+        let options = moment::options_for_node(self.request.options.as_ref());
+        Some(Op::BatchGet(v1::BatchGetRequest { options, ..self.request.clone() }))
     }
 }
 

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use meridian_base::{
     error::Error,
-    key::{NodeId, PartitionId},
+    key::{NodeId, PartitionId, Version},
 };
 use meridian_proto::{
     batch,
@@ -98,8 +98,8 @@ fn ms_until(deadline: Instant) -> u32 {
 pub trait Caller: Send + Sync + 'static {
     /// Sends a request to a node and waits for the answer, at most until `deadline`.
     ///
-    /// With a route, the node answers from its own replica of that partition. Only `OpenSession` comes without a route:
-    /// any node can answer it. With a route, `OpenSession` is a ping.
+    /// With a route, the node answers from its own replica of that partition. Without one, it finds the partitions itself.
+    /// Any node can answer `OpenSession`. With a route, `OpenSession` is a ping.
     ///
     /// An error of the node comes inside the reply. An `Err` means that there is no reply: it is `UNREACHABLE`,
     /// `DEADLINE_EXCEEDED`, `OVERLOADED`, or says that the request is too large. Its outcome is `NotApplied` only if the
@@ -204,7 +204,7 @@ pub trait Caller: Send + Sync + 'static {
         false
     }
 
-    /// Whether a read or write may come without a route, so that the node forwards it. Nodes do that only for clients.
+    /// Whether a request for one partition may come without a route, so that the node forwards it. Nodes do that only for clients.
     fn may_omit_route(&self) -> bool {
         false
     }
@@ -227,8 +227,10 @@ pub trait Caller: Send + Sync + 'static {
     /// Called for each strong read of several partitions, with the way in which it has ended. A server counts these.
     fn count_moment(&self, _how: &'static str) {}
 
-    /// Also called for such a read if it is not one moment, with the kind of the error that has prevented it.
-    fn note_torn_read(&self, _error: &str) {}
+    /// The present time, if the caller may pause writes for such a read. Only nodes may.
+    fn pause_stamp(&self) -> Option<Version> {
+        None
+    }
 
     /// Called with the bytes of each page that the router packs itself. A server counts these bytes until they are
     /// dropped, because it limits the memory that answers take.

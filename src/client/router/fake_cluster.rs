@@ -301,6 +301,11 @@ impl ClusterState {
         };
         match op {
             request::Op::Get(get) => Ok(reply::Result::Get(self.get(node, part, &get.key, read)?)),
+            // All answers state the same time, so each part counts as unchanged.
+            request::Op::BatchGet(get) if get.verify.is_some() => {
+                let verified = Some(v1::TransactReply { applied: true, reads: vec![read], ..Default::default() });
+                Ok(reply::Result::BatchGet(v1::BatchGetReply { verified, ..Default::default() }))
+            }
             request::Op::BatchGet(get) => {
                 let items: Result<_, Error> =
                     get.keys.iter().map(|key| self.get(node, part, key, read.clone())).collect();

@@ -86,11 +86,12 @@ impl<C: Caller> PartitionClient<C> {
         tokens: Option<v1::Tokens>,
         deadline: Instant,
     ) -> Result<PartitionReply, Error> {
+        let is_for_pause = matches!(op, Op::Verify(verify) if verify.pause.is_some());
         let Some(options) = op.options_mut() else { return Err(mismatched()) };
         let level = ReadLevel::of(options.as_ref())?;
-        // Only the leader takes a hold. It also reaches a recent time first, and is the first to end a lock.
+        // Only the leader takes a hold or pauses writes. It also reaches a recent time first, and is the first to end a lock.
         let is_for_hold = options.as_ref().is_some_and(|options| options.hold_for != 0);
-        let serve = if is_for_hold { Serve::LeaderFirst } else { level.serve() };
+        let serve = if is_for_hold || is_for_pause { Serve::LeaderFirst } else { level.serve() };
         let degrades = consistency::degrades(options.as_ref());
         if let Some(options) = options {
             options.on_unavailable = v1::OnUnavailable::Fail as i32;

@@ -170,7 +170,8 @@ impl<C: Caller> Router<C> {
     }
 
     async fn verify_group(&self, group: &Group<'_>, deadline: Instant) -> Result<v1::TransactReply, Error> {
-        let verify = op::Verify { keyspace: group.keyspace.clone(), request: group.request.clone(), options: None };
+        let verify =
+            op::Verify { keyspace: group.keyspace.clone(), request: group.request.clone(), ..Default::default() };
         self.verify_in_one(&group.places, verify, deadline).await
     }
 

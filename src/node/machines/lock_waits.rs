@@ -9,7 +9,10 @@
 //!
 //! Invariant: a request waits for a second at most. Its router then sends it again.
 
-use super::prepare_queue::{Predecessor, PrepareQueue, Ticket};
+use super::{
+    pauses::{Pause, Pauses},
+    prepare_queue::{Predecessor, PrepareQueue, Ticket},
+};
 use meridian_base::key::{Span, Version};
 use meridian_kv as kv;
 use meridian_telemetry as telemetry;
@@ -47,6 +50,7 @@ pub struct LockWaits {
     wanted: Mutex<BTreeMap<u64, (Span, bool)>>,
     next: AtomicU64,
     queue: PrepareQueue,
+    pauses: Pauses,
 }
 
 impl LockWaits {
@@ -65,6 +69,32 @@ impl LockWaits {
     #[must_use]
     pub const fn queue(&self) -> &PrepareQueue {
         &self.queue
+    }
+
+    /// The readers that pause writes.
+    #[must_use]
+    pub const fn pauses(&self) -> &Pauses {
+        &self.pauses
+    }
+
+    /// Whether a waiting write goes before a pause. One that has met a lock always does, because transactions wait behind it.
+    pub(crate) fn goes_before(&self, pause: &Pause) -> bool {
+        let has_met_lock = self.wanted.lock().values().any(|(keys, is_write)| *is_write && pause.keys.overlaps(keys));
+        has_met_lock
+            || self.queue.has_older_writer(&pause.keys, pause.since)
+            || self.pauses.has_older_writes(pause.since)
+    }
+
+    /// Waits until `is_free` is true. Returns false if the time is over before.
+    pub(crate) async fn wait(&self, until: Instant, is_free: impl Fn() -> bool) -> bool {
+        while Instant::now() < until {
+            let ended = self.ended.notified();
+            if is_free() {
+                return true;
+            }
+            let _late = timeout_at(until, ended).await;
+        }
+        false
     }
 
     /// Puts a `Prepare` into the queue. `since` is the age of its transaction. `None`: the queue is full.
@@ -101,14 +131,7 @@ impl LockWaiter {
 
     /// Waits until `is_free` is true. Returns false if the time is over before.
     pub async fn wait(&self, is_free: impl Fn() -> bool) -> bool {
-        while Instant::now() < self.until {
-            let ended = self.waits.ended.notified();
-            if is_free() {
-                return true;
-            }
-            let _late = timeout_at(self.until, ended).await;
-        }
-        false
+        self.waits.wait(self.until, is_free).await
     }
 }
 
@@ -118,8 +141,9 @@ impl Drop for LockWaiter {
         self.wanted.iter().for_each(|number| _ = wanted.remove(number));
         drop(wanted);
 
-        // The first part in the queue may have let this request pass.
-        if !self.wanted.is_empty() && !self.waits.queue.is_empty() {
+        // The first part in the queue, or a pause, may have let this request pass.
+        let has_followers = !self.waits.queue.is_empty() || !self.waits.pauses.is_empty();
+        if !self.wanted.is_empty() && has_followers {
             self.waits.wake();
         }
     }
@@ -178,7 +202,8 @@ impl QueuedPart {
 impl Drop for QueuedPart {
     fn drop(&mut self) {
         // Requests wait for the lock that a proposed part is about to take. If it has taken none, nothing else wakes them.
-        if self.waits.queue.leave(self.ticket) {
+        // A pause waits for the part itself.
+        if self.waits.queue.leave(self.ticket) || !self.waits.pauses.is_empty() {
             self.waits.wake();
         }
     }

@@ -2,6 +2,7 @@
 
 pub(crate) mod hold_users;
 pub(crate) mod lock_waits;
+pub(crate) mod pauses;
 pub(crate) mod prepare_queue;
 mod trail;
 pub(crate) mod watchers;
@@ -195,6 +196,10 @@ impl PartitionMachine {
 
     /// Applies writes, and wakes those who wait for changes or locks of the same keys.
     fn apply_writes(&mut self, index: u64, entry: &kv::Entry) -> Vec<kv::Reply> {
+        if !self.lock_waits.pauses().is_empty() {
+            self.lock_waits.pauses().note_entry(&self.store, index, entry);
+        }
+
         let before = self.store.last_version();
         let replies = self.store.apply_with_planted_bug(index, entry);
         if !self.watchers.is_empty() {

@@ -53,8 +53,8 @@ impl Waiter {
 /// What the queue says of a part that is about to be proposed.
 #[derive(Debug)]
 pub enum Turn {
-    /// It has waited here, and its turn has come.
-    Own,
+    /// It has waited here, and its turn has come. This is the age of its transaction.
+    Own(Version),
     /// Another part waits for one of its rows.
     Other(kv::Lock),
     /// No part waits for its rows.
@@ -126,6 +126,13 @@ impl PrepareQueue {
         self.waiters.lock().entry(ticket).and_modify(|waiter| waiter.blocked_at = Some(key.clone()));
     }
 
+    /// Whether a part that is not younger than `since` writes one of these keys.
+    pub(super) fn has_older_writer(&self, keys: &kv::KeySet, since: Version) -> bool {
+        let waiters = self.waiters.lock();
+        let mut older = waiters.iter().take_while(|(ticket, _)| ticket.since <= since);
+        older.any(|(_, waiter)| waiter.rows.writes_any(keys))
+    }
+
     /// Whether a part may be proposed without waiting here.
     #[must_use]
     pub fn turn_of(&self, step: &kv::Step) -> Turn {
@@ -135,8 +142,8 @@ impl PrepareQueue {
 
         let rows = Footprint::of(step);
         let waiters = self.waiters.lock();
-        if waiters.values().any(|waiter| waiter.is_proposed && waiter.id == step.id) {
-            return Turn::Own;
+        if let Some((ticket, _)) = waiters.iter().find(|(_, waiter)| waiter.is_proposed && waiter.id == step.id) {
+            return Turn::Own(ticket.since);
         }
         waiters.values().find_map(|waiter| waiter.lock_against(&rows)).map_or(Turn::Free, Turn::Other)
     }

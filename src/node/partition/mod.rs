@@ -21,12 +21,12 @@ mod deferral;
 mod flight;
 mod gauges;
 pub(crate) mod lock_queues;
+mod pausing;
 pub(crate) mod proposer;
 mod queue;
 pub(crate) mod read_rule;
 pub(crate) mod reservations;
 mod room;
-pub(crate) mod torn_reads;
 pub(crate) mod traffic;
 
 use super::{
@@ -82,6 +82,9 @@ pub struct CommittedWrite {
 /// The result of a proposal: one reply per write, and the writes that have met a lock.
 type ProposalResult = Result<(LogPosition, Vec<kv::Reply>, Vec<kv::Write>), Error>;
 
+/// The coming result of a proposal, unless the queue has refused it.
+type Enqueued = Result<oneshot::Receiver<ProposalResult>, Error>;
+
 /// One result for each write.
 type Results = Vec<Result<CommittedWrite, Error>>;
 
@@ -99,6 +102,8 @@ struct Proposal {
     deferred_until: Option<Instant>,
     /// `None` once the caller has its answer.
     answer: Option<oneshot::Sender<ProposalResult>>,
+    /// Nothing is sent. Pauses wake when the proposal is dropped.
+    flushes: Vec<oneshot::Sender<()>>,
     /// Counts the writes for as long as they are here.
     _permit: Arc<WritePermit>,
 }
@@ -189,6 +194,7 @@ impl Partition {
             context.clone(),
             Arc::clone(&reservations),
             Arc::clone(&lock_queues),
+            Arc::clone(&lock_waits),
             admission.clone(),
         );
         let counters = TrafficCounters::default();
@@ -308,7 +314,14 @@ impl Partition {
         on_lock: &(dyn Fn(&kv::Lock) + Sync),
     ) -> Vec<Result<CommittedWrite, Error>> {
         let permit = Arc::new(permit);
-        let (mut results, locked) = self.write_once(writes, &permit, None).await;
+        let member = match self.lock_waits.pauses().is_empty() {
+            true => None,
+            false => Box::pin(self.wait_for_readers(&writes, permit.deadline())).await,
+        };
+        let written = self.write_once(writes, &permit, None);
+        drop(member);
+
+        let (mut results, locked) = written.await;
         if !locked.is_empty() {
             Box::pin(self.write_when_free(locked, &mut results, &permit, on_lock)).await;
         }
@@ -345,18 +358,24 @@ impl Partition {
         }
     }
 
-    /// Proposes writes. Also returns those that have met a lock, with their positions.
-    async fn write_once(
+    /// Puts writes into the queue at once. The future also returns those that have met a lock, with their positions.
+    fn write_once(
         &self,
         writes: Vec<kv::Write>,
         permit: &Arc<WritePermit>,
         deferred_until: Option<Instant>,
-    ) -> (Results, Vec<(usize, kv::Write)>) {
-        let (mut results, mut locked) = (Vec::with_capacity(writes.len()), Vec::new());
+    ) -> impl Future<Output = (Results, Vec<(usize, kv::Write)>)> {
         let mut parts = Vec::with_capacity(1);
         for (writes, bytes) in divide_into_entries(writes) {
             parts.push((writes.len(), self.enqueue(writes, bytes, deferred_until, permit)));
         }
+        self.results_of(parts)
+    }
+
+    /// Waits for the proposals of [`Self::write_once`], each of which comes with the number of its writes.
+    async fn results_of(&self, parts: Vec<(usize, Enqueued)>) -> (Results, Vec<(usize, kv::Write)>) {
+        let mut results = Vec::with_capacity(parts.iter().map(|(count, _)| count).sum());
+        let mut locked = Vec::new();
         for (count, enqueued) in parts {
             let result = match enqueued {
                 Ok(answer) => answer.await.unwrap_or_else(|_dropped| Err(stopping(self.id).outcome(Outcome::Unknown))),
@@ -383,7 +402,7 @@ impl Partition {
         bytes: usize,
         deferred_until: Option<Instant>,
         permit: &Arc<WritePermit>,
-    ) -> Result<oneshot::Receiver<ProposalResult>, Error> {
+    ) -> Enqueued {
         for write in &writes {
             self.counters.write(&write.op, write.bytes_max() as u64);
         }
@@ -394,6 +413,7 @@ impl Partition {
             deadline: permit.deadline(),
             deferred_until,
             answer: Some(answer),
+            flushes: Vec::new(),
             _permit: Arc::clone(permit),
         })?;
         Ok(receiver)

@@ -16,7 +16,7 @@ use super::{
 };
 use crate::{
     limits::admission::{PartitionAdmission, QUEUE_MAX},
-    machines::PartitionMachine,
+    machines::{PartitionMachine, lock_waits::LockWaits},
 };
 use meridian_base::{
     error::{Error, ErrorKind, Outcome},
@@ -35,7 +35,10 @@ use std::{
     },
     time::Duration,
 };
-use tokio::time::{Instant, timeout};
+use tokio::{
+    sync::oneshot,
+    time::{Instant, timeout},
+};
 
 /// While this many partitions of a node have entries in flight, a small entry waits for the one before it.
 const BUSY_PARTITIONS: usize = 8;
@@ -45,6 +48,7 @@ pub(super) struct WriteQueue {
     context: PartitionContext,
     reservations: Arc<Reservations>,
     lock_queues: Arc<LockQueues>,
+    lock_waits: Arc<LockWaits>,
     admission: PartitionAdmission,
     /// See [`super::Partition::set_expiring`].
     pub(super) is_expiring: AtomicBool,
@@ -101,6 +105,7 @@ impl WriteQueue {
         context: PartitionContext,
         reservations: Arc<Reservations>,
         lock_queues: Arc<LockQueues>,
+        lock_waits: Arc<LockWaits>,
         admission: PartitionAdmission,
     ) -> Arc<Self> {
         Arc::new(Self {
@@ -108,6 +113,7 @@ impl WriteQueue {
             context,
             reservations,
             lock_queues,
+            lock_waits,
             admission,
             is_expiring: AtomicBool::new(false),
             state: Mutex::default(),
@@ -136,6 +142,21 @@ impl WriteQueue {
         state.waiting.push(proposal);
         self.offer(&mut state);
         Ok(())
+    }
+
+    /// Waits until the writes that are here now have ended, except deferred ones. Entries are applied in order, so the last
+    /// proposal stands for all.
+    pub(super) async fn flushed(&self) {
+        let (flush, flushed) = oneshot::channel();
+        {
+            let State { waiting, in_flight, .. } = &mut *self.state.lock();
+            let in_flight = in_flight.iter_mut().flat_map(|entry| &mut entry.proposals).map(|(_, proposal)| proposal);
+            let Some(last) = in_flight.chain(waiting).rfind(|proposal| proposal.deferred_until.is_none()) else {
+                return;
+            };
+            last.flushes.push(flush);
+        }
+        let _dropped = flushed.await;
     }
 
     pub(super) fn deferrals<T>(&self, read: impl FnOnce(&Deferrals) -> T) -> T {
@@ -311,7 +332,8 @@ impl WriteQueue {
             };
 
             let command = kv::Command { stamp: self.context.time.stamp(), writes };
-            let is_expiring = self.is_expiring.load(Ordering::Relaxed);
+            // An expiry would end each pause. Empty entries remove the rows instead.
+            let is_expiring = self.is_expiring.load(Ordering::Relaxed) || !self.lock_waits.pauses().is_empty();
             let quota = if is_expiring { kv::UpkeepQuota::NONE } else { kv::UpkeepQuota::STEP };
             let queue = Arc::downgrade(self);
             self.group.propose(command.encode_with(quota), move |result| {

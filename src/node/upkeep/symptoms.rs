@@ -1,4 +1,4 @@
-//! Looks for a hung disk, full links, a far quorum, frequent elections, waiting snapshots, stuck splits, torn reads and busy
+//! Looks for a hung disk, full links, a far quorum, frequent elections, waiting snapshots, stuck splits and busy
 //! rows on this node. It puts them into the node's condition, its metrics and its log.
 //!
 //! The condition gets only values that stay the same while a symptom lasts, because each change is news in a large cluster.
@@ -15,7 +15,6 @@ use meridian_base::key::NodeId;
 use meridian_placement::{Standing, diagnosis::Kind};
 use meridian_telemetry as telemetry;
 use std::{collections::BTreeSet, time::Duration};
-use tokio::time::Instant;
 
 /// After this many pings (1 s), the disk is probed and the links are examined.
 const ROUND_EVERY_PINGS: u64 = 4;
@@ -44,16 +43,6 @@ impl Node {
     pub fn incoming_snapshots(&self) -> meridian_raft::Incoming {
         self.replicas.raft.incoming()
     }
-
-    /// Notes a strong read that this node has routed, and that is not one moment. `error` is the kind of the error that prevented it.
-    pub fn note_torn_read(&self, error: &str) {
-        self.torn_reads.lock().add(error.to_owned(), Instant::now());
-    }
-}
-
-fn look_at_reads(node: &Node) {
-    let cause = node.torn_reads.lock().cause(Instant::now());
-    node.set_host_fault(Kind::TornReads, cause.as_deref());
 }
 
 /// Reports snapshots that wait for memory, from a long wait on until none waits.
@@ -93,7 +82,6 @@ impl Symptoms {
             look_at_elections(node);
             look_at_snapshots(node);
             self.stuck_changes.look(node);
-            look_at_reads(node);
             self.busy_rows.look(node);
             settings::publish(node);
             settings::follow_leases(node, partners);

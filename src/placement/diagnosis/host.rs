@@ -30,7 +30,6 @@ impl Kind {
             Self::MemoryLimit => "less memory than the settings assume",
             Self::MemoryShared => "other processes or files that share its memory limit",
             Self::ClientsWait => "clients that wait for memory",
-            Self::TornReads => "strong reads that are not one moment",
             Self::DroppedPurged => "a recent early deletion of a dropped keyspace",
             Self::EtcdRevisionLarge => "a store whose revision has 15 or more digits",
             Self::ChangeStuck => "a split or merge that does not end",
@@ -139,10 +138,6 @@ const fn advice(fault: Kind) -> (&'static str, &'static str) {
         Kind::ClientsWait => (
             "Let clients send or ask for less at once, or give the node more memory",
             "Small requests of other clients go on; the node's log names the clients that it has disconnected",
-        ),
-        Kind::TornReads => (
-            "Remove the cause: see \"One moment\" in docs/use/history.md (`meridian docs history#one-moment`)",
-            "Such a scan, count or get of many keys can miss a row that moves. With the option `snapshot` it fails instead",
         ),
         Kind::DroppedPurged => (
             "Delete rows, give the nodes more memory or disk space, or add nodes",

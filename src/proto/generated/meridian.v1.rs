@@ -119,11 +119,10 @@ pub struct ReadInfo {
     #[prost(fixed64, tag = "15")]
     pub waits_since: u64,
     /// For scans, counts and `BatchGet`: the whole answer shows a state that the keyspace had at one moment. False at weak
-    /// levels, with `separate_moments`, and if one moment was impossible.
+    /// levels, with `separate_moments` or `SKIP`, and in a degraded answer.
     #[prost(bool, tag = "16")]
     pub one_moment: bool,
-    /// With `one_moment`: the time at which the rows were read, if they were too busy to be read in the present, or for
-    /// `ReadOptions.snapshot`. Otherwise 0.
+    /// With `one_moment`: the time at which `ReadOptions.snapshot` reads a scan of several pages. Otherwise 0.
     #[prost(fixed64, tag = "17")]
     pub moment: u64,
 }

@@ -8,6 +8,7 @@
 //! metrics follow from these facts, without a case for each operation. `docs/internals/contributing.md` has the steps to add one.
 
 mod facts;
+mod pause;
 #[macro_use]
 mod table;
 #[cfg(test)]
@@ -17,6 +18,7 @@ mod wire;
 pub use facts::{
     Facts, KEYSPACE_DEFAULT, Keys, Mode, Rows, SHORT_HOLD, Touch, key_of_item, keyspace_name, keyspace_of_item,
 };
+pub use pause::{BeginPause, EndPause, PauseStep};
 pub use wire::{Decoder, Reply, Request, unknown};
 
 use crate::v1;
@@ -184,6 +186,8 @@ pub struct Verify {
     pub request: v1::TransactRequest,
     /// How fresh the replica must be.
     pub options: Option<v1::ReadOptions>,
+    /// If set, the checks only name the rows to pause. The bytes of a [`Request`] do not have this field.
+    pub pause: Option<Box<PauseStep>>,
 }
 
 /// The content of [`Op::Watch`].

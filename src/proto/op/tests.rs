@@ -110,7 +110,7 @@ fn a_transaction_touches_its_own_rows_and_nothing_travels_beside_it() {
     }));
     assert_eq!(touched(&op, false), ["read a/read", "read default/range", "write b/written"]);
     assert_eq!(touched(&op, true), touched(&op, false), "the leader of one partition coordinates all others");
-    let verify = Op::Verify(Verify { keyspace: "k".into(), request: self::transaction(), options: None });
+    let verify = Op::Verify(Verify { keyspace: "k".into(), request: self::transaction(), ..Default::default() });
     assert_eq!(touched(&verify, true), ["read k/read", "read k/range", "write k/written"]);
     assert!(matches!(op.into_api(), Ok(request::Op::Write(batch)) if batch.items.is_empty()));
 }

@@ -79,7 +79,7 @@ impl Op {
                     ..Default::default()
                 })
             }
-            Self::Verify(Verify { keyspace, request, options }) => {
+            Self::Verify(Verify { keyspace, request, options, .. }) => {
                 Self::BatchGet(v1::BatchGetRequest { keyspace, options, verify: Some(request), ..Default::default() })
             }
             Self::Watch(Watch { keyspace, range, prefix, token, page_bytes, query }) => Self::Scan(v1::ScanRequest {
@@ -113,7 +113,7 @@ impl Op {
             }
             Self::Write(batch) if batch.keyspace.is_empty() => Self::Write(with_keyspace(batch)),
             Self::BatchGet(v1::BatchGetRequest { keyspace, options, verify: Some(request), .. }) => {
-                Self::Verify(Verify { keyspace, request, options })
+                Self::Verify(Verify { keyspace, request, options, pause: None })
             }
             Self::Scan(v1::ScanRequest {
                 keyspace,

@@ -4,7 +4,7 @@ use super::{hurry, messages::Voted};
 use crate::convert::{self, ROUTED_BYTES_MAX};
 use meridian_base::{
     error::{Error, ErrorKind, Outcome},
-    key::PartitionId,
+    key::{PartitionId, Version},
 };
 use meridian_kv::{self as kv, Vote};
 use meridian_node::{CommittedWrite, Node, Partition, Turn, WritePermit};
@@ -122,11 +122,13 @@ pub(super) fn refusal_of(node: &Node, partition: &Partition, step: &kv::Step) ->
     }
 
     let waits = partition.lock_waits();
+    // Only a part that has waited in the queue has an age. Any other counts as the youngest.
+    let is_paused = |since| waits.pauses().refuses(step, since);
     let is_wanted = match waits.queue().turn_of(step) {
-        Turn::Own => false,
-        Turn::Other(_) if is_outdated(partition, step) => false,
+        Turn::Own(since) => is_paused(since),
+        Turn::Other(_) if is_outdated(partition, step) => is_paused(Version::MAX),
         Turn::Other(lock) => return Some(Vote::Locked(lock)),
-        Turn::Free => waits.is_wanted(step),
+        Turn::Free => waits.is_wanted(step) || is_paused(Version::MAX),
     };
     let prolongs_expired =
         || partition.group().read(|machine, _| machine.store().prolongs_expired(step, node.now_ms()));

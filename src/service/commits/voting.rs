@@ -115,13 +115,15 @@ impl Voting<'_> {
     async fn ask_anchor_last(&self, ballot: &mut Ballot) {
         points::pass(Point::OthersPrepared, self.anchor.id).await;
         let until = self.queueing.until.min(Instant::now() + LAST_WAIT_MAX + 2 * slack(self.anchor));
+        let queueing = Queueing { until, ..self.queueing };
 
         let Some(step) = self.plan.commit(self.id, self.lowest, &ballot.votes()) else {
-            ballot.answers[0] = Some(self.ask(0, Some(Queueing { until, ..self.queueing })).await);
+            ballot.answers[0] = Some(self.ask(0, Some(queueing)).await);
             return;
         };
         let voted =
-            waiting::commit_when_free(&self.carrier.node, self.anchor, step, until, self.deadline_after(until)).await;
+            waiting::commit_when_free(&self.carrier.node, self.anchor, step, queueing, self.deadline_after(until))
+                .await;
         ballot.answers[0] = Some(voted);
         ballot.is_decisive = true;
         points::pass(Point::AnchorAnswered, self.anchor.id).await;

@@ -54,7 +54,7 @@ pub(super) async fn commit_when_free(
     node: &Node,
     anchor: &Partition,
     step: kv::Step,
-    until: Instant,
+    Queueing { since, until }: Queueing,
     deadline: Instant,
 ) -> Result<Voted, Error> {
     let waits = anchor.lock_waits();
@@ -67,6 +67,10 @@ pub(super) async fn commit_when_free(
         if !waiter.wait(|| obstacle().is_none_or(|now| now.wanted != lock.wanted)).await {
             return Ok(Voted::at_once(Vote::Locked(lock), anchor.id, node));
         }
+    }
+
+    if waits.pauses().refuses(&step, since) {
+        return Ok(Voted::at_once(Vote::Wanted, anchor.id, node));
     }
     participant::propose(node, anchor, step, Urgency::Now, deadline).await
 }

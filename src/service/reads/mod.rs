@@ -7,6 +7,7 @@ pub(crate) mod at_once;
 pub(crate) mod handover;
 pub(crate) mod joint_check;
 pub(crate) mod locks;
+mod pauses;
 pub(crate) mod polls;
 mod queues;
 mod range_read;

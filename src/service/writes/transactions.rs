@@ -90,12 +90,18 @@ impl Call<'_> {
     pub(crate) fn verifies(&self, requests: Vec<op::Request>) -> BoxFuture<'_, Vec<Result<Answer, Error>>> {
         Box::pin(async move {
             let mut options = None;
+            let mut pause = None;
             let checks_of = |request: op::Request| {
                 let Some(Op::Verify(verify)) = request.op else { return Err(op::unknown()) };
                 options = verify.options;
+                pause = verify.pause;
                 self.checks_to_verify(verify.request)
             };
             let all: Vec<_> = requests.into_iter().map(checks_of).collect();
+            if let (Some(step), [Ok(checks)]) = (pause, all.as_slice()) {
+                return vec![Box::pin(self.pause(*step, checks, options)).await.map(Box::new).map(Answer::Verify)];
+            }
+
             let ready = async {
                 let is_held = self.change_hold(options.as_ref()).await?;
                 Ok::<_, Error>((self.wait_until_fresh(options).await?, is_held))

@@ -1263,10 +1263,10 @@ class ReadInfo:
     #: should pause before it asks again. That happens if the queue is full.
     waits_since: int
     #: For scans, counts and `BatchGet`: the whole answer shows a state that the keyspace had at one
-    #: moment. False at weak levels, with `separate_moments`, and if one moment was impossible.
+    #: moment. False at weak levels, with `separate_moments` or `SKIP`, and in a degraded answer.
     one_moment: bool
-    #: With `one_moment`: the time at which the rows were read, if they were too busy to be read in
-    #: the present, or for `ReadOptions.snapshot`. Otherwise 0.
+    #: With `one_moment`: the time at which `ReadOptions.snapshot` reads a scan of several pages.
+    #: Otherwise 0.
     moment: int
 
 

@@ -230,7 +230,7 @@ pub async fn scan(
     let mut request = args.request(keys, options)?;
     let read = request.options.get_or_insert_default();
     args.past.apply(read);
-    let mut moments = args.moments.apply(read, args.skip_unavailable);
+    args.moments.apply(read);
     let mut missing = Vec::new();
     let mut costs = Costs::default();
     let (mut header, mut lost_ends) = (None, LostEnds::default());
@@ -242,7 +242,6 @@ pub async fn scan(
         lost_ends.add(&page.rows);
         missing.extend(page.missing);
         costs.add(&page.reads);
-        moments.note(&page.reads);
         if args.show_reads {
             for read in &page.reads {
                 print_message(&ReadView::from(read).sentence());
@@ -423,10 +422,9 @@ pub async fn count(
     };
     let read = request.options.get_or_insert_default();
     args.past.apply(read);
-    let mut moments = args.moments.apply(read, false);
+    args.moments.apply(read);
 
     let mut reply = remote.count(request).await?;
-    moments.note(&reply.reads);
     args.past.label(&mut reply.reads);
     match output.format {
         Format::Json => {

@@ -30,7 +30,7 @@ pub(in crate::router) fn new_owner() -> u64 {
 
 impl<C: Caller> Router<C> {
     /// Returns the time.
-    pub(super) async fn hold_history(&self, reading: &dyn Reading, keys: &Keys, owner: u64) -> Result<Version, Error> {
+    async fn hold_history(&self, reading: &dyn Reading, keys: &Keys, owner: u64) -> Result<Version, Error> {
         let target = reading.target();
         let options = v1::ReadOptions { consistency: target.level as i32, hold_for: owner, ..Default::default() };
         let answers = self.probe_keys(reading, keys, &options).await?;
@@ -40,8 +40,8 @@ impl<C: Caller> Router<C> {
         Ok(if planted(Bug::MomentOfEarliestPart) { times.min() } else { times.max() }.unwrap_or(1))
     }
 
-    /// As [`Self::hold_history`], for a scan of many pages. It also makes all partitions reach the time. Otherwise a write that
-    /// begins long after the scan could still get a lower version.
+    /// As [`Self::hold_history`], and makes all partitions reach the time. Otherwise a write that begins long after the scan
+    /// could still get a lower version.
     pub(in crate::router) async fn open_snapshot(
         &self,
         reading: &dyn Reading,

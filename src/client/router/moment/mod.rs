@@ -5,25 +5,28 @@
 //! 1. Read. If one answer of one partition is enough, that is all.
 //! 2. Verify that the [`parts`] have not changed since they were read. Then they all held between the last read and the first
 //!    verify. This writes no log entry, and assumes nothing about clocks.
-//! 3. Otherwise ask the partitions for their times, and read again at the latest one. They keep their history for some seconds.
-//!    Writers go on meanwhile, so this cannot fail because of them. It has the clock case of a snapshot (`CONSISTENCY.md`).
+//! 3. Otherwise a node reads again, while the leaders [pause](pauses) the writes of these rows. The router of a client
+//!    [hands the read over](hand_over) to a node for that.
 //!
-//! A read that has needed step 3 [begins with it](contended) for a second. If step 3 is impossible, the caller gets the answer of
-//! step 1, without `ReadInfo.one_moment`.
+//! If that fails too, the read begins again, until its deadline. A scan with a snapshot reads its many pages [at a time](holds).
 //!
-//! Invariant: an answer has `one_moment` only if one of the three steps has proved it.
+//! Invariant: a strong answer is returned only if one of the three steps has proved its moment, or if it is marked as degraded.
 
-mod contended;
+mod hand_over;
 mod holds;
 mod parts;
+mod pauses;
 mod probes;
 
-pub(super) use contended::Contended;
+pub(super) use hand_over::Contended;
 pub(super) use holds::new_owner;
 pub(super) use parts::{PartKeys, PartRead, Parts};
 
-use super::{KeyspaceInfo, Router, caller::Caller, fields::for_each_read, mismatched};
-use crate::token::{Seen, SessionToken};
+use super::{KeyspaceInfo, Router, caller::Caller, fields::for_each_read, replicas::is_unavailable};
+use crate::{
+    consistency,
+    token::{Seen, SessionToken},
+};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use meridian_base::{
@@ -33,15 +36,18 @@ use meridian_base::{
 };
 use meridian_map::Map;
 use meridian_proto::{
-    op::{Answer, SHORT_HOLD},
+    op::{Answer, Op},
     v1,
 };
-use tokio::time::{Instant, timeout_at};
+use pauses::PauseTerms;
+use std::time::Duration;
+use tokio::time::{Instant, sleep, timeout_at};
 
-/// Most reads at a time for one answer. One fails if a merge or a lack of memory has shortened a history.
-const READS_AT_A_TIME_MAX: usize = 8;
-/// If a page is not full at its time, it is read again from this many times more partitions.
-const WIDENING: usize = 4;
+/// A read begins again after this time. It doubles with each attempt, up to [`BACKOFF_MAX`].
+const BACKOFF_FIRST: Duration = Duration::from_millis(1);
+const BACKOFF_MAX: Duration = Duration::from_millis(64);
+/// No attempt begins in this last part of the time, so that the cause of the failure reaches the client.
+const RESERVE_PART: u32 = 10;
 
 /// What the options of a read promise about its moment.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -50,39 +56,39 @@ pub(super) enum Promise {
     Separate,
     /// The caller has named the time.
     AtTime,
-    /// One moment, or the answer says that it is not.
-    IfPossible,
-    /// One moment, or the read fails.
-    Required,
+    /// Each answer is one moment.
+    EachAnswer,
+    /// All pages of a scan are one moment together.
+    AllPages,
 }
 
 impl Promise {
     /// Also raises a weak level if the read asks for a snapshot, which has all acknowledged writes.
     pub(super) fn of(options: Option<&mut v1::ReadOptions>) -> Self {
         use v1::Consistency::{Lease, Linearizable, Unspecified};
-        let Some(options) = options else { return Self::IfPossible };
+        let Some(options) = options else { return Self::EachAnswer };
         let is_strong = matches!(options.consistency(), Unspecified | Linearizable | Lease);
 
         if options.at != 0 {
             return Self::AtTime;
         }
         if !options.snapshot {
-            return if is_strong && !options.separate_moments { Self::IfPossible } else { Self::Separate };
+            return if is_strong && !options.separate_moments { Self::EachAnswer } else { Self::Separate };
         }
 
         options.set_on_unavailable(v1::OnUnavailable::Fail);
         if !is_strong {
             options.set_consistency(Linearizable);
         }
-        Self::Required
+        Self::AllPages
     }
 
     pub(super) const fn needs_parts(self) -> bool {
-        matches!(self, Self::IfPossible | Self::Required)
+        matches!(self, Self::EachAnswer | Self::AllPages)
     }
 }
 
-/// The keys that a read at a time may look at.
+/// The keys that a read may look at.
 #[derive(Clone, Debug)]
 pub(super) enum Keys {
     Range(Span),
@@ -95,7 +101,8 @@ pub(super) struct Target {
     pub(super) keyspace: KeyspaceInfo,
     pub(super) name: String,
     pub(super) level: v1::Consistency,
-    pub(super) is_required: bool,
+    /// Whether the caller prefers a weaker answer to an error.
+    degrades: bool,
 }
 
 impl Target {
@@ -105,7 +112,7 @@ impl Target {
             keyspace,
             name: name.to_owned(),
             level: if is_lease { v1::Consistency::Lease } else { v1::Consistency::Linearizable },
-            is_required: options.is_some_and(|options| options.snapshot),
+            degrades: consistency::degrades(options),
         }
     }
 }
@@ -124,10 +131,15 @@ pub(super) trait Reading: Send + Sync {
     fn keys(&self, map: &Map, partitions: usize) -> Keys;
 
     /// Reads each partition at a moment of its own.
-    fn read_present(&mut self) -> BoxFuture<'_, Result<(Answer, Vec<PartRead>), Error>>;
+    fn read(&mut self) -> BoxFuture<'_, Result<(Answer, Vec<PartRead>), Error>>;
 
-    /// Reads these keys with options that name a time. `None`: the answer needs more keys.
-    fn read_past(&mut self, options: v1::ReadOptions, keys: Keys) -> BoxFuture<'_, Result<Option<Answer>, Error>>;
+    /// The same read as a request to a node, if there is such a request.
+    fn request(&mut self) -> Option<Op>;
+}
+
+/// The options with which a node reads one answer. That needs no snapshot.
+pub(super) fn options_for_node(options: Option<&v1::ReadOptions>) -> Option<v1::ReadOptions> {
+    options.map(|options| v1::ReadOptions { snapshot: false, ..options.clone() })
 }
 
 /// Says in an answer whether it is one moment.
@@ -150,126 +162,137 @@ pub(super) fn label_as_present(answer: &mut Answer, level: v1::Consistency, at: 
     });
 }
 
-fn is_degraded(answer: &mut Answer) -> bool {
+/// Labels an answer that needs no proof: one of a single part, or a degraded one. Returns false for any other.
+fn conclude(answer: &mut Answer, parts: &[PartRead]) -> bool {
     let mut is_degraded = false;
     for_each_read(answer, |read| is_degraded |= read.degraded);
-    is_degraded
+
+    let is_final = is_degraded || parts.len() <= 1 || planted(Bug::TornReads);
+    if is_final {
+        label(answer, !is_degraded);
+    }
+    is_final
 }
 
-/// The end of an effort for one moment. Unless that is required, half of the time is left for an answer without it.
-fn end_of_effort(deadline: Instant) -> Instant {
+/// The end of an effort that leaves half of the time for another one.
+fn halfway_to(deadline: Instant) -> Instant {
     deadline - deadline.saturating_duration_since(Instant::now()) / 2
+}
+
+fn always_changed() -> Error {
+    let message = "the rows lie in several partitions, and changed during each attempt to read them at one moment";
+    let next =
+        "allow a longer deadline, or read fewer rows; with `separate_moments`, each partition is read on its own";
+    Error::new(ErrorKind::DeadlineExceeded, message).with("next", next)
 }
 
 impl<C: Caller> Router<C> {
     /// Reads, and makes the answer one moment.
     pub(super) async fn read_one_moment(&self, reading: &mut dyn Reading) -> Result<Answer, Error> {
-        if let Some(partitions) = self.partitions().contended.recall(|| reading.fingerprint()) {
-            let until = end_of_effort(reading.deadline());
-            if let Ok(Ok(answer)) = timeout_at(until, self.read_at_a_time(reading, partitions)).await {
+        if let Some(node) = self.partitions().contended.recall(|| reading.fingerprint()) {
+            if let Some(answer) = Box::pin(self.hand_over(reading, node)).await {
                 return Ok(answer);
             }
             self.partitions().contended.forget(reading.fingerprint());
         }
 
-        let (answer, parts) = reading.read_present().await?;
+        let (answer, parts) = reading.read().await?;
         self.make_one_moment(reading, answer, parts).await
     }
 
-    /// Goes on from the result of [`Reading::read_present`].
+    /// Goes on from the result of [`Reading::read`].
     pub(super) async fn make_one_moment(
         &self,
         reading: &mut dyn Reading,
         mut answer: Answer,
         parts: Vec<PartRead>,
     ) -> Result<Answer, Error> {
-        let is_degraded = is_degraded(&mut answer);
-        if is_degraded || parts.len() <= 1 || planted(Bug::TornReads) {
-            label(&mut answer, !is_degraded);
+        if conclude(&mut answer, &parts) {
             return Ok(answer);
         }
-        Box::pin(self.make_one_of_parts(reading, answer, parts)).await
+        match reading.target().degrades {
+            true => Box::pin(self.prove_or_degrade(reading, answer, parts)).await,
+            false => self.prove(reading, answer, parts).await,
+        }
     }
 
-    async fn make_one_of_parts(
+    async fn prove_or_degrade(
         &self,
         reading: &mut dyn Reading,
-        mut first: Answer,
+        answer: Answer,
         parts: Vec<PartRead>,
     ) -> Result<Answer, Error> {
-        let is_required = reading.target().is_required;
-        let until = end_of_effort(reading.deadline());
-        let effort = self.verify_or_read_again(reading, &parts);
-        let result = if is_required { Ok(effort.await) } else { timeout_at(until, effort).await };
-
-        match result {
-            Ok(Ok(Some(again))) => return Ok(again),
-            Ok(Ok(None)) => label(&mut first, true),
-            Ok(Err(error)) if is_required => return Err(error),
-            failed => {
-                let cause =
-                    failed.map_or("DEADLINE_EXCEEDED", |ended| ended.err().map_or("", |error| error.kind().as_str()));
-                tracing::debug!(cause, "a read of several partitions is not one moment");
-                self.caller().count_moment("several");
-                self.caller().note_torn_read(cause);
-
-                // A page of rows that were fetched ahead has no `ReadInfo` to say that.
-                if matches!(&first, Answer::Scan(page) if page.reads.is_empty()) {
-                    first = reading.read_present().await?.0;
-                }
-                label(&mut first, false);
-            }
+        match timeout_at(halfway_to(reading.deadline()), self.prove(reading, answer, parts)).await {
+            Ok(Err(error)) if is_unavailable(error.kind()) => {}
+            Ok(proved) => return proved,
+            Err(_late) => {}
         }
-        Ok(first)
+
+        // The attempts may have moved a cursor, so the first answer is of no use.
+        let (mut answer, _) = reading.read().await?;
+        for_each_read(&mut answer, |read| read.degraded = true);
+        label(&mut answer, false);
+        Ok(answer)
     }
 
-    /// Returns `None` if the parts are unchanged, and otherwise a new answer.
-    async fn verify_or_read_again(
+    /// Takes steps 2 and 3 for an answer of several parts, and begins again if they fail.
+    fn prove<'a>(
+        &'a self,
+        reading: &'a mut dyn Reading,
+        mut answer: Answer,
+        mut parts: Vec<PartRead>,
+    ) -> BoxFuture<'a, Result<Answer, Error>> {
+        Box::pin(async move {
+            let deadline = reading.deadline();
+            let last_attempt = deadline - deadline.saturating_duration_since(Instant::now()) / RESERVE_PART;
+            let mut terms = None;
+            let mut backoff = BACKOFF_FIRST;
+
+            loop {
+                if self.are_unchanged(reading, &parts).await? {
+                    self.caller().count_moment("verified");
+                    label(&mut answer, true);
+                    return Ok(answer);
+                }
+                if let Some(proved) = self.read_busy(reading, &parts, &mut terms).await? {
+                    self.caller().count_moment("paused");
+                    return Ok(proved);
+                }
+
+                if Instant::now() + backoff >= last_attempt {
+                    self.caller().count_moment("failed");
+                    return Err(always_changed());
+                }
+                sleep(backoff).await;
+                backoff = BACKOFF_MAX.min(2 * backoff);
+
+                // Without a pause: if one partition hangs, this waits for it, and the writers of the others go on.
+                (answer, parts) = reading.read().await?;
+                if conclude(&mut answer, &parts) {
+                    return Ok(answer);
+                }
+            }
+        })
+    }
+
+    /// Takes step 3. `terms` are those of the earlier pauses of this read.
+    async fn read_busy(
         &self,
         reading: &mut dyn Reading,
         parts: &[PartRead],
+        terms: &mut Option<PauseTerms>,
     ) -> Result<Option<Answer>, Error> {
-        if self.are_unchanged(reading, parts).await? {
-            self.caller().count_moment("verified");
-            return Ok(None);
+        if let Some(now) = self.caller().pause_stamp() {
+            let terms = terms.get_or_insert_with(|| PauseTerms::new(now));
+            return Box::pin(self.read_paused(reading, parts, terms)).await;
         }
 
-        let partitions = parts::partitions_of(parts);
-        let answer = self.read_at_a_time(reading, partitions).await?;
-        self.partitions().contended.remember(reading.fingerprint(), partitions);
-        Ok(Some(answer))
-    }
-
-    /// Reads at a time that has all acknowledged writes. A page begins with this many partitions.
-    fn read_at_a_time<'a>(
-        &'a self,
-        reading: &'a mut dyn Reading,
-        mut partitions: usize,
-    ) -> BoxFuture<'a, Result<Answer, Error>> {
-        Box::pin(async move {
-            let target = reading.target();
-            let owner = if target.is_required { new_owner() } else { SHORT_HOLD };
-            let mut last_error = mismatched();
-
-            for _ in 0..READS_AT_A_TIME_MAX {
-                let keys = reading.keys(&self.routing().map(), partitions);
-                let at = self.hold_history(reading, &keys, owner).await?;
-                let options = v1::ReadOptions { at, hold_for: SHORT_HOLD, ..Default::default() };
-                let result = reading.read_past(options, keys.clone()).await;
-
-                match result {
-                    Ok(Some(mut answer)) => {
-                        self.release_history(&target, &keys, owner).await;
-                        self.caller().count_moment("at_time");
-                        label_as_present(&mut answer, target.level, at);
-                        return Ok(answer);
-                    }
-                    Ok(None) => partitions = partitions.saturating_mul(WIDENING),
-                    Err(error) if error.kind() == ErrorKind::HistoryCompacted => last_error = error,
-                    Err(error) => return Err(error),
-                }
-            }
-            Err(last_error)
-        })
+        // That node has just answered, and has some of the rows.
+        let Some(node) = parts.iter().find_map(|part| part.node) else { return Ok(None) };
+        let answer = Box::pin(self.hand_over(reading, node)).await;
+        if answer.is_some() {
+            self.partitions().contended.remember(reading.fingerprint(), node);
+        }
+        Ok(answer)
     }
 }

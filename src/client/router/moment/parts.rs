@@ -1,8 +1,9 @@
 //! The answers of partitions from which one answer is made, and which of them need a verify. Pure.
 
+use super::Keys;
 use crate::{progress::range::Coverage, router::time_of};
 use bytes::Bytes;
-use meridian_base::key::{Span, Version};
+use meridian_base::key::{NodeId, Span, Version};
 use meridian_proto::v1;
 use std::collections::BTreeSet;
 
@@ -11,6 +12,8 @@ use std::collections::BTreeSet;
 pub(in crate::router) struct PartRead {
     pub(super) keys: PartKeys,
     partition: u64,
+    /// The node that has answered.
+    pub(super) node: Option<NodeId>,
     /// The time of the partition: each later change of the keys has a higher version. `None` if the answer does not say.
     pub(super) time: Option<Version>,
     /// Whether it was asked for after all earlier parts were answered, and no other part was under way with it.
@@ -29,7 +32,16 @@ pub(in crate::router) enum PartKeys {
 impl PartRead {
     pub(in crate::router) fn new(keys: PartKeys, read: Option<&v1::ReadInfo>, is_alone: bool) -> Self {
         let partition = read.map_or(0, |read| read.partition);
-        Self { keys, partition, time: read.and_then(|read| time_of(read).ok()), is_alone }
+        let node = read.map(|read| NodeId(read.node));
+        Self { keys, partition, node, time: read.and_then(|read| time_of(read).ok()), is_alone }
+    }
+
+    /// Whether its keys are among these, which belong to the same read. A get always reads the same keys.
+    pub(super) fn lies_in(&self, keys: &Keys) -> bool {
+        match keys {
+            Keys::Range(range) => self.span().is_some_and(|span| range.contains_span(span)),
+            Keys::Rows(_) => true,
+        }
     }
 
     fn span(&self) -> Option<&Span> {
@@ -70,6 +82,15 @@ pub(super) fn to_verify(parts: &[PartRead]) -> &[PartRead] {
     }
 }
 
+/// The smallest span that has the ranges of all parts.
+pub(super) fn hull_of(parts: &[PartRead]) -> Option<Span> {
+    let spans = parts.iter().filter_map(PartRead::span).filter(|span| !span.is_empty()).cloned();
+    spans.reduce(|one, other| {
+        let end = one.end.zip(other.end).map(|(one, other)| one.max(other));
+        Span::new(one.start.min(other.start), end)
+    })
+}
+
 /// The number of partitions that have answered.
 pub(super) fn partitions_of(parts: &[PartRead]) -> usize {
     parts.iter().map(|part| part.partition).collect::<BTreeSet<_>>().len()
@@ -95,6 +116,15 @@ mod tests {
         assert_eq!(starts(&parts.take_page(Some(&Span::new("d".into(), None)))), ["a", "c"]);
         assert_eq!(starts(&parts.take_page(None)), ["c", "f"]);
         assert!(parts.is_empty());
+    }
+
+    #[test]
+    fn a_part_that_reaches_beyond_the_hull_of_earlier_ones_is_not_paused() {
+        let hull = hull_of(&[part("c", "f", false), part("a", "d", false), part("x", "x", false)]).unwrap();
+        assert_eq!(hull, Span::new("a".into(), Some("f".into())));
+
+        let paused = Keys::Range(hull);
+        assert!(part("b", "f", false).lies_in(&paused) && !part("b", "g", false).lies_in(&paused));
     }
 
     #[test]

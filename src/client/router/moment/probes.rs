@@ -32,20 +32,31 @@ const WINDOW: usize = 64;
 const KEYS_MAX: usize = 256;
 
 /// Checks that lie in one partition.
-pub(super) type Probe = v1::TransactRequest;
+#[derive(Clone)]
+pub(super) struct Probe {
+    pub(super) checks: v1::TransactRequest,
+    pub(super) pause: Option<op::PauseStep>,
+}
+
+impl Probe {
+    fn new(checks: Vec<v1::RowCheck>, ranges: Vec<v1::RangeCheck>) -> Self {
+        Self { checks: v1::TransactRequest { checks, ranges, ..Default::default() }, pause: None }
+    }
+}
 
 /// What a partition has answered to a probe.
 pub(super) struct Probed {
-    /// Whether all checks hold.
-    holds: bool,
+    /// Whether all checks hold, or the pause.
+    pub(super) holds: bool,
     pub(super) time: Version,
+    pub(super) read: v1::ReadInfo,
 }
 
 fn range_probe(target: &Target, covered: &Coverage, rows: u64, read_at: Version) -> Probe {
     let part =
         v1::Covered { range: Some(query::range_of_span(&covered.span)), tokens: query::tokens_to_pb(&covered.tokens) };
     let check = v1::RangeCheck { keyspace: target.name.clone(), part: Some(part), rows, read_at };
-    Probe { ranges: vec![check], ..Default::default() }
+    Probe::new(Vec::new(), vec![check])
 }
 
 fn row_probes(target: &Target, rows: &[(Bytes, Option<Version>)], read_at: Version) -> Vec<Probe> {
@@ -54,7 +65,7 @@ fn row_probes(target: &Target, rows: &[(Bytes, Option<Version>)], read_at: Versi
         let condition = Some(v1::Condition { must: Some(must) });
         v1::RowCheck { keyspace: target.name.clone(), key: key.clone(), condition, read_at }
     };
-    rows.chunks(KEYS_MAX).map(|rows| Probe { checks: rows.iter().map(check).collect(), ..Default::default() }).collect()
+    rows.chunks(KEYS_MAX).map(|rows| Probe::new(rows.iter().map(check).collect(), Vec::new())).collect()
 }
 
 /// One probe for each partition of these keys. Whether it holds means nothing.
@@ -148,10 +159,10 @@ impl<C: Caller> Router<C> {
         stream::iter(asked).buffered(WINDOW).try_collect().boxed().await
     }
 
-    async fn probe(
+    pub(super) async fn probe(
         &self,
         target: &Target,
-        request: Probe,
+        Probe { checks: request, pause }: Probe,
         options: &v1::ReadOptions,
         deadline: Instant,
     ) -> Result<Probed, Error> {
@@ -161,9 +172,10 @@ impl<C: Caller> Router<C> {
             places.push(Place::of_range(target.keyspace, range.part.as_ref())?);
         }
 
-        let verify = op::Verify { keyspace: target.name.clone(), request, options: Some(options.clone()) };
-        let reply = self.verify_in_one(&places, verify, deadline).await?;
-        let read = reply.reads.first().ok_or_else(mismatched)?;
-        Ok(Probed { holds: reply.applied, time: time_of(read)? })
+        let keyspace = target.name.clone();
+        let verify = op::Verify { keyspace, request, options: Some(options.clone()), pause: pause.map(Box::new) };
+        let mut reply = self.verify_in_one(&places, verify, deadline).await?;
+        let read = reply.reads.pop().ok_or_else(mismatched)?;
+        Ok(Probed { holds: reply.applied, time: time_of(&read)?, read })
     }
 }

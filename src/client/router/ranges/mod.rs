@@ -107,7 +107,7 @@ struct Cursor {
     parts: Parts,
     /// The keys behind the latest page, if it has parts.
     beyond: Option<Span>,
-    /// The options that replace those of the request while it is read at a time that the router has chosen.
+    /// The options that replace those of the request while it reads a snapshot.
     past: Option<v1::ReadOptions>,
     snapshot: Option<Snapshot>,
 }
@@ -464,7 +464,7 @@ impl<C: Caller> Router<C> {
         };
         if !token.is_empty() {
             let position = page_token::decode(&cursor.query(), &token)?;
-            if position.snapshot.is_some() != (promise == Promise::Required) {
+            if position.snapshot.is_some() != (promise == Promise::AllPages) {
                 let message = "the page token belongs to a scan with another choice of `snapshot`";
                 return Err(Error::new(ErrorKind::PageTokenInvalid, message).in_field("page_token"));
             }
@@ -607,8 +607,8 @@ fn unpack_rows(answer: &mut v1::ScanReply) -> Result<(), Error> {
 fn promise_of(scan: &mut v1::ScanRequest) -> Result<Promise, Error> {
     let skips = scan.on_partition_failure() == v1::OnPartitionFailure::Skip;
     match Promise::of(scan.options.as_mut()) {
-        Promise::Required if scan.with_checks => Err(Error::field("options.snapshot", "excludes `with_checks`")),
-        Promise::IfPossible if scan.with_checks || skips => Ok(Promise::Separate),
+        Promise::AllPages if scan.with_checks => Err(Error::field("options.snapshot", "excludes `with_checks`")),
+        Promise::EachAnswer if scan.with_checks || skips => Ok(Promise::Separate),
         promise => Ok(promise),
     }
 }

@@ -13,13 +13,17 @@ use crate::{
         moment::{self, Keys, PartRead, Promise, Reading, Target},
     },
 };
+use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use meridian_base::{
     error::Error,
     key::{Layout, Span},
 };
 use meridian_map::Map;
-use meridian_proto::{op::Answer, v1};
+use meridian_proto::{
+    op::{Answer, Op},
+    v1,
+};
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use tokio::time::Instant;
 
@@ -35,6 +39,8 @@ struct PageReading<'a, C: Caller> {
     is_first: bool,
     /// How often the page was begun.
     reads: u32,
+    /// Whether a node was asked for the whole page.
+    was_handed_over: bool,
     deadline: Instant,
 }
 
@@ -44,26 +50,23 @@ impl<'a, C: Caller> PageReading<'a, C> {
         let rest = cursor.progress.rest().unwrap_or_else(nothing);
         let limit = cursor.progress.limit();
         let offset = cursor.request.offset;
-        Self { router, cursor, rest, limit, offset, is_first, reads: 0, deadline }
+        Self { router, cursor, rest, limit, offset, is_first, reads: 0, was_handed_over: false, deadline }
     }
 
-    /// Moves the cursor back to the beginning of the page. It then reads only `keys`, with these options in place of its own.
-    fn rewind(&mut self, keys: Span, past: Option<v1::ReadOptions>) {
-        self.cursor.restart(keys, self.limit);
+    /// Moves the cursor back to the beginning of the page.
+    fn rewind(&mut self) {
+        self.cursor.restart(self.rest.clone(), self.limit);
         self.cursor.request.offset = self.offset;
-        self.cursor.past = past;
         self.is_first = true;
     }
 
     /// Moves the cursor behind the page that was chosen, if it has read others.
     fn finish(self, answer: Answer) -> Result<v1::ScanReply, Error> {
         let Answer::Scan(page) = answer else { return Err(mismatched()) };
-        let was_rewound = self.reads > 1 || self.cursor.past.take().is_some();
-        if was_rewound && !page.next_page_token.is_empty() {
+        if (self.reads > 1 || self.was_handed_over) && !page.next_page_token.is_empty() {
             let next = page_token::decode(&self.cursor.query(), &page.next_page_token)?;
             self.cursor.restart(next.rest, next.limit);
             self.cursor.request.offset = 0;
-            self.cursor.past = None;
         }
         Ok(page)
     }
@@ -72,7 +75,7 @@ impl<'a, C: Caller> PageReading<'a, C> {
     async fn open_snapshot(&mut self) -> Result<(), Error> {
         let owner = moment::new_owner();
         let at = self.router.open_snapshot(self, &Keys::Range(self.rest.clone()), owner).await?;
-        self.rewind(self.rest.clone(), None);
+        self.rewind();
         self.cursor.read_snapshot(Snapshot { at, owner });
         Ok(())
     }
@@ -107,10 +110,10 @@ impl<C: Caller> Reading for PageReading<'_, C> {
         Keys::Range(first_unneeded.map_or_else(|| self.rest.clone(), |partition| before(&partition.span)))
     }
 
-    fn read_present(&mut self) -> BoxFuture<'_, Result<(Answer, Vec<PartRead>), Error>> {
+    fn read(&mut self) -> BoxFuture<'_, Result<(Answer, Vec<PartRead>), Error>> {
         Box::pin(async move {
             if self.reads > 0 {
-                self.rewind(self.rest.clone(), None);
+                self.rewind();
             }
             self.reads += 1;
 
@@ -120,27 +123,18 @@ impl<C: Caller> Reading for PageReading<'_, C> {
         })
     }
 
-    fn read_past(&mut self, options: v1::ReadOptions, keys: Keys) -> BoxFuture<'_, Result<Option<Answer>, Error>> {
-        Box::pin(async move {
-            let Keys::Range(held) = keys else { return Err(mismatched()) };
-            self.rewind(held.clone(), Some(options));
-            self.reads += 1;
-            let mut page = self.router.read_parts(self.cursor, true, self.deadline).await?;
+    fn request(&mut self) -> Option<Op> {
+        // A node ignores the offset of a request with a token.
+        let is_at_start = self.rest == self.cursor.whole && self.limit == self.cursor.request.limit;
+        if !is_at_start && (self.offset > 0 || self.rest.is_empty()) {
+            return None;
+        }
 
-            let limit = self.cursor.progress.limit();
-            let Some(held_rest) = page_token::rest_of(&page.next_page_token) else {
-                let is_complete = held == self.rest || limit == Some(0);
-                return Ok(is_complete.then_some(Answer::Scan(page)));
-            };
-
-            // The scan goes on behind the keys that were held.
-            let rest = match self.cursor.reverse {
-                true => Span::new(self.rest.start.clone(), held_rest.end),
-                false => Span::new(held_rest.start, self.rest.end.clone()),
-            };
-            page.next_page_token = page_token::encode(&self.cursor.query(), &Position { rest, limit, snapshot: None });
-            Ok(Some(Answer::Scan(page)))
-        })
+        let position = Position { rest: self.rest.clone(), limit: self.limit, snapshot: None };
+        let page_token = if is_at_start { Bytes::new() } else { page_token::encode(&self.cursor.query(), &position) };
+        let options = moment::options_for_node(self.cursor.request.options.as_ref());
+        self.was_handed_over = true;
+        Some(Op::Scan(v1::ScanRequest { page_token, offset: self.offset, options, ..self.cursor.request.clone() }))
     }
 }
 
@@ -165,12 +159,12 @@ impl<C: Caller> Router<C> {
         deadline: Instant,
     ) -> Result<v1::ScanReply, Error> {
         let is_one_moment = match cursor.promise {
-            Promise::IfPossible => {
+            Promise::EachAnswer => {
                 let mut reading = PageReading::new(self, cursor, is_first, deadline);
                 let answer = self.read_one_moment(&mut reading).await?;
                 return reading.finish(answer);
             }
-            Promise::Required => return Box::pin(self.page_of_snapshot(cursor, is_first, deadline)).await,
+            Promise::AllPages => return Box::pin(self.page_of_snapshot(cursor, is_first, deadline)).await,
             // A replica may answer a difference with newer rows.
             Promise::AtTime => cursor.request.since.is_none(),
             Promise::Separate => false,
@@ -199,9 +193,9 @@ impl<C: Caller> Router<C> {
             let may_skip = cursor.skips;
             let mut reading = PageReading::new(self, cursor, is_first, deadline);
             if !may_skip {
-                let (answer, parts) = reading.read_present().await?;
+                let (answer, parts) = reading.read().await?;
                 if is_last_page(&answer) {
-                    // Read again at a time, the rows may no longer fit into one page.
+                    // Read again, the rows may no longer fit into one page.
                     let answer = self.make_one_moment(&mut reading, answer, parts).await?;
                     if is_last_page(&answer) {
                         return reading.finish(answer);
@@ -227,7 +221,7 @@ impl<C: Caller> Router<C> {
         cursor: &mut Cursor,
         deadline: Instant,
     ) -> Result<Option<Snapshot>, Error> {
-        if cursor.promise == Promise::Required && cursor.snapshot.is_none() {
+        if cursor.promise == Promise::AllPages && cursor.snapshot.is_none() {
             PageReading::new(self, cursor, true, deadline).open_snapshot().await?;
         }
         Ok(cursor.snapshot.map(Snapshot::shared))

@@ -104,19 +104,17 @@ impl<C: Caller> Reading for CountReading<'_, C> {
         Keys::Range(self.whole.clone())
     }
 
-    fn read_present(&mut self) -> BoxFuture<'_, Result<(Answer, Vec<PartRead>), Error>> {
+    fn read(&mut self) -> BoxFuture<'_, Result<(Answer, Vec<PartRead>), Error>> {
         Box::pin(async move {
             let counted = self.router.count_range(self.keyspace, &self.whole, &self.request, self.steps).await?;
             Ok((Answer::Count(counted.total), counted.parts))
         })
     }
 
-    fn read_past(&mut self, options: v1::ReadOptions, _: Keys) -> BoxFuture<'_, Result<Option<Answer>, Error>> {
-        Box::pin(async move {
-            let request = v1::CountRequest { options: Some(options), ..self.request.clone() };
-            let counted = self.router.count_parts(self.keyspace, &self.whole, &request, self.steps).await?;
-            Ok(Some(Answer::Count(counted.total)))
-        })
+    fn request(&mut self) -> Option<Op> {
+        let range = Some(query::range_of_span(&self.whole));
+        let options = moment::options_for_node(self.request.options.as_ref());
+        Some(Op::Count(v1::CountRequest { range, options, ..self.request.clone() }))
     }
 }
 

@@ -1,0 +1,150 @@
+//! Reads busy rows while their leaders pause the writes. Only the router of a node does this, so no client can hold up writers.
+//!
+//! 1. Each leader begins a pause, and answers when no write of the rows is under way and no transaction locks them.
+//! 2. The rows are read as usual.
+//! 3. Each leader proves that the rows have not changed since its first answer, and ends the pause.
+//!
+//! So the rows had exactly this state, in all partitions, from the end of step 1 to the beginning of step 3.
+
+use super::{
+    Keys, Reading, Target, conclude,
+    parts::{self, PartRead},
+    probes::{Probe, Probed, probes_of_keys},
+};
+use crate::router::{Router, caller::Caller};
+use meridian_base::{
+    error::{Error, ErrorKind},
+    key::Version,
+    plant::{Bug, planted},
+};
+use meridian_env as env;
+use meridian_proto::{
+    op::{Answer, BeginPause, EndPause, PauseStep},
+    v1,
+};
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// Writers wait this long at most for the first pause of a read. A pause ends much earlier, unless this node stalls.
+const LAPSE_FIRST: Duration = Duration::from_millis(200);
+/// Each further pause may last twice as long, up to this time.
+const LAPSE_MAX: Duration = Duration::from_secs(2);
+/// A page that has left its paused keys pauses this many times more partitions.
+const WIDENING: usize = 4;
+
+/// What the pauses of one read have in common.
+pub(super) struct PauseTerms {
+    /// The age of the read. It keeps that, so that it goes before more and more writers.
+    since: Version,
+    lapse: Duration,
+    /// Once a page has left its paused keys: the number of partitions in which it pauses all its keys.
+    partitions: Option<usize>,
+}
+
+impl PauseTerms {
+    pub(super) const fn new(since: Version) -> Self {
+        Self { since, lapse: LAPSE_FIRST, partitions: None }
+    }
+}
+
+/// The pauses that may have begun. If a read fails or its caller leaves, dropping this ends them.
+struct OpenPauses<C: Caller> {
+    router: Router<C>,
+    target: Target,
+    /// Each with the id of its pause.
+    probes: Vec<(u64, Probe)>,
+}
+
+impl<C: Caller> OpenPauses<C> {
+    fn requests(&self, step: impl Fn(usize, u64) -> PauseStep) -> Vec<Probe> {
+        let request = |(at, (id, probe)): (usize, &(u64, Probe))| Probe { pause: Some(step(at, *id)), ..probe.clone() };
+        self.probes.iter().enumerate().map(request).collect()
+    }
+
+    /// `None`: a partition was split meanwhile, or a leader has no pause that holds.
+    async fn ask(&self, requests: Vec<Probe>, deadline: Instant) -> Result<Option<Vec<Probed>>, Error> {
+        let holds = |answer: &Probed| answer.holds && answer.read.is_reserved;
+        match self.router.probe_all(&self.target, requests, &options_of(&self.target), &|| deadline).await {
+            Ok(answers) => Ok(answers.iter().all(holds).then_some(answers)),
+            Err(error) if error.kind() == ErrorKind::CrossPartition => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+}
+
+impl<C: Caller> Drop for OpenPauses<C> {
+    fn drop(&mut self) {
+        if self.probes.is_empty() || tokio::runtime::Handle::try_current().is_err() {
+            return;
+        }
+
+        // Each in a task of its own, so that a partition without a leader does not delay the others.
+        let deadline = Instant::now() + LAPSE_MAX;
+        for request in self.requests(|_, id| PauseStep::End(EndPause { id, ..Default::default() })) {
+            let router = self.router.clone();
+            let target = self.target.clone();
+            env::spawn(async move {
+                let _lapses = router.probe(&target, request, &options_of(&target), deadline).await;
+            });
+        }
+    }
+}
+
+fn options_of(target: &Target) -> v1::ReadOptions {
+    v1::ReadOptions { consistency: target.level as i32, ..Default::default() }
+}
+
+impl<C: Caller> Router<C> {
+    /// Reads again the rows of `earlier`, which have changed. `None`: they have changed again.
+    pub(super) async fn read_paused(
+        &self,
+        reading: &mut dyn Reading,
+        earlier: &[PartRead],
+        terms: &mut PauseTerms,
+    ) -> Result<Option<Answer>, Error> {
+        let target = reading.target();
+        let keys = self.keys_to_pause(reading, earlier, terms);
+        let probes = probes_of_keys(&self.routing().map(), &target, &keys);
+        let probes = probes.into_iter().map(|probe| (env::random_u64(), probe)).collect();
+        let mut open = OpenPauses { router: self.clone(), target, probes };
+
+        let lapse_ms = terms.lapse.as_millis() as u32;
+        terms.lapse = LAPSE_MAX.min(2 * terms.lapse);
+        let begins = open.requests(|_, id| PauseStep::Begin(BeginPause { id, since: terms.since, lapse_ms }));
+        let Some(begun) = open.ask(begins, reading.deadline()).await? else { return Ok(None) };
+
+        let (mut answer, parts) = reading.read().await?;
+        if conclude(&mut answer, &parts) {
+            return Ok(Some(answer));
+        }
+        if !parts::to_verify(&parts).iter().all(|part| part.lies_in(&keys)) {
+            let widened = terms.partitions.map(|partitions| partitions.saturating_mul(WIDENING));
+            terms.partitions = widened.or_else(|| Some(parts::partitions_of(&parts)));
+            return Ok(None);
+        }
+
+        let ends = open.requests(|at, id| {
+            let v1::ReadInfo { partition, applied_index, .. } = begun[at].read;
+            PauseStep::End(EndPause { id, partition, from: applied_index })
+        });
+        let is_proved = open.ask(ends, reading.deadline()).await?.is_some();
+        if is_proved {
+            open.probes.clear();
+        }
+
+        super::label(&mut answer, true);
+        Ok((is_proved || planted(Bug::BrokenPauseBelieved)).then_some(answer))
+    }
+
+    /// A page pauses only the keys that it has needed before, so that the rest of its range stays free.
+    fn keys_to_pause(&self, reading: &dyn Reading, earlier: &[PartRead], terms: &PauseTerms) -> Keys {
+        let map = self.routing().map();
+        if let Some(partitions) = terms.partitions {
+            return reading.keys(&map, partitions);
+        }
+        match (reading.keys(&map, usize::MAX), parts::hull_of(parts::to_verify(earlier))) {
+            (Keys::Range(all), Some(needed)) => Keys::Range(all.intersect(&needed)),
+            (all, _) => all,
+        }
+    }
+}
