@@ -298,14 +298,10 @@ pub(crate) fn served_all(parts: impl IntoIterator<Item = Served>) -> Option<Serv
 }
 
 /// How the answer to a strong read of many rows relates to real time. `pages` is its number of answers.
+///
+/// One answer must be one moment, whatever it says of itself. Only a degraded one, which the caller has allowed, need not.
 pub(crate) fn moment_of(reads: &[v1::ReadInfo], pages: usize) -> Moment {
-    // One answer of one partition must be one moment, even if the node does not claim it.
-    let is_one = pages == 1 && reads.iter().all(|read| read.one_moment || reads.len() == 1 && !read.degraded);
-    match is_one {
-        true if reads.iter().any(|read| read.moment != 0) => Moment::AtTime,
-        true => Moment::One,
-        false => Moment::Several,
-    }
+    if pages == 1 && !reads.iter().any(|read| read.degraded) { Moment::One } else { Moment::Several }
 }
 
 /// Sums up the states of the replicas that have answered one scan or query. `None` if a reply does not name its state.

@@ -3,7 +3,7 @@
 //!
 //! There are three checks:
 //! * in every scan with a single page, at any consistency level, the balances must add up to the initial sum. Scans
-//!   with several pages, or that say that they show several moments, are not checked. Snapshots and reads of many keys are
+//!   with several pages, and degraded ones, are not checked. Snapshots and reads of many keys are
 //!   checked like scans;
 //! * a count of one moment must have as many rows as were loaded. Batches move rows of an index, and keep their number. The
 //!   workload also counts with offsets and with lists of folders;

@@ -96,7 +96,9 @@ impl Reader {
             pages += 1;
 
             if page.next_page_token.is_empty() {
-                return Ok((rows, moment_of(&reads, if is_snapshot { 1 } else { pages })));
+                let is_at_a_time = is_snapshot && reads.iter().any(|read| read.moment != 0);
+                let moment = moment_of(&reads, if is_snapshot { 1 } else { pages });
+                return Ok((rows, if is_at_a_time { Moment::AtTime } else { moment }));
             }
             scan.page_token = page.next_page_token;
             sleep(PAGE_PAUSE).await;
