@@ -192,21 +192,31 @@ const RANGE_HEAD_MAX: usize = 2 * VARINT_BYTES_MAX + 2 + 16;
 /// Most bytes of a hold.
 const HOLD_BYTES_MAX: usize = size_of::<u64>() + VARINT_BYTES_MAX;
 
+/// An entry may remove this many times as much as it writes.
+const UPKEEP_PER_WRITE: u64 = 2;
+
 impl Command {
     /// Encodes the command without a quota, as in old logs. A leader does that only for the empty command that announces a commit.
     #[must_use]
     pub fn encode(&self) -> Bytes {
-        self.to_bytes(None)
+        self.to_bytes(None, 0)
     }
 
     /// Encodes the command with a quota. The entry may remove `base`, and twice as much as it writes, so
     /// that expiry keeps up with any rate of writes.
     #[must_use]
     pub fn encode_with(&self, base: UpkeepQuota) -> Bytes {
-        self.to_bytes(Some(base))
+        self.to_bytes(Some(base), UPKEEP_PER_WRITE)
     }
 
-    fn to_bytes(&self, base: Option<UpkeepQuota>) -> Bytes {
+    /// Encodes the command with a quota that removes nothing, whatever it writes.
+    #[must_use]
+    pub fn encode_without_upkeep(&self) -> Bytes {
+        self.to_bytes(Some(UpkeepQuota::NONE), 0)
+    }
+
+    /// The quota is `base`, and `per_write` times what the command writes.
+    fn to_bytes(&self, base: Option<UpkeepQuota>, per_write: u64) -> Bytes {
         let written_bytes = self.writes.iter().map(Write::bytes_max).sum::<usize>();
         let mut out = Vec::with_capacity(COMMAND_HEAD_MAX + written_bytes);
         out.extend_from_slice(&[COMMAND_FORMAT, if base.is_some() { HAS_QUOTA } else { 0 }]);
@@ -214,8 +224,8 @@ impl Command {
 
         if let Some(base) = base {
             let written_rows = self.writes.iter().map(|write| write.op.items().len()).sum::<usize>();
-            put_varint(&mut out, base.rows.saturating_add(2 * written_rows as u64));
-            put_varint(&mut out, base.bytes.saturating_add(2 * written_bytes as u64));
+            put_varint(&mut out, base.rows.saturating_add(per_write * written_rows as u64));
+            put_varint(&mut out, base.bytes.saturating_add(per_write * written_bytes as u64));
         }
 
         put_varint(&mut out, self.writes.len() as u64);

@@ -39,6 +39,7 @@ crate::scenarios! {
     a_client_hands_each_page_of_busy_rows_to_a_node,
     reads_agree_with_single_gets_beside_a_slow_disk,
     readers_and_writers_of_all_kinds_take_turns,
+    the_expiry_of_other_rows_does_not_stop_a_reader,
     a_reader_that_leaves_or_stalls_holds_up_writers_only_briefly,
     a_snapshot_outlasts_a_split_and_a_failover,
     a_read_needs_no_quorum_outside_its_range,
@@ -281,9 +282,9 @@ fn reads_agree_with_single_gets_beside_a_slow_disk() {
 }
 
 /// Writes rows that expire at once, each under a new key.
-async fn write_expiring(world: World, writes: Arc<AtomicU64>) {
+async fn write_expiring(world: World, prefix: String, writes: Arc<AtomicU64>) {
     for number in 0..u64::MAX {
-        let put = v1::PutRequest { ttl_ms: 30, ..put(&format!("c{number}"), 0) };
+        let put = v1::PutRequest { ttl_ms: 30, ..put(&format!("{prefix}{number}"), 0) };
         ask(&world, 3, Op::Put(put), DEADLINE).await.expect("readers do not stop writers");
         writes.fetch_add(1, Ordering::Relaxed);
     }
@@ -313,7 +314,7 @@ fn readers_and_writers_of_all_kinds_take_turns() {
             for name in ["first", "second"] {
                 writing.spawn(write_pairs(world.clone(), name, Arc::clone(&counters[1])));
             }
-            writing.spawn(write_expiring(world.clone(), Arc::clone(&counters[2])));
+            writing.spawn(write_expiring(world.clone(), "c".into(), Arc::clone(&counters[2])));
 
             let read_on = async |n: u64, until: Instant| {
                 let mut reads = 0;
@@ -345,6 +346,25 @@ fn readers_and_writers_of_all_kinds_take_turns() {
             assert!(writing.try_join_next().is_none());
         });
     }
+}
+
+fn the_expiry_of_other_rows_does_not_stop_a_reader() {
+    simulate(12, Settings::default(), async |world| {
+        form(&world, 3, Layout::Ordered).await;
+        let mut writing = JoinSet::new();
+        for key in ["a", "h", "x"] {
+            writing.spawn(count_up(world.clone(), key, Arc::default()));
+        }
+        for prefix in ["c", "j", "z"].into_iter().flat_map(|start| (0..8).map(move |n| format!("{start}{n}/"))) {
+            writing.spawn(write_expiring(world.clone(), prefix, Arc::default()));
+        }
+
+        let [_, count, get] = all_reads(&v1::ReadOptions::default());
+        for _ in 0..30 {
+            ask(&world, 2, get.clone(), DEADLINE / 4).await.expect("read");
+        }
+        assert!(read(&world, 2, count).await.expect("read").values.len() < 300, "rows expire beside the reader");
+    });
 }
 
 fn a_reader_that_leaves_or_stalls_holds_up_writers_only_briefly() {

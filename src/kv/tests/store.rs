@@ -168,9 +168,11 @@ fn keys_of(row: &Bytes, range: &Span) -> KeySet {
     KeySet::of(&Checks { rows, ranges })
 }
 
-fn entry_at(ms: u64, ops: Vec<Op>, quota: UpkeepQuota) -> Entry {
+fn entry_at(ms: u64, ops: Vec<Op>, has_quota: bool) -> Entry {
     let writes = ops.into_iter().map(|op| Write { session: None, op }).collect();
-    Entry::decode(&Command { stamp: version_at(ms), writes }.encode_with(quota)).unwrap()
+    let command = Command { stamp: version_at(ms), writes };
+    let encoded = if has_quota { command.encode_with(UpkeepQuota::NONE) } else { command.encode_without_upkeep() };
+    Entry::decode(&encoded).unwrap()
 }
 
 proptest! {
@@ -187,7 +189,7 @@ proptest! {
         for (passed_ms, ops, has_quota) in entries {
             log.now_ms += passed_ms;
             log.index += 1;
-            let entry = entry_at(log.now_ms, ops, if has_quota { UpkeepQuota::STEP } else { UpkeepQuota::NONE });
+            let entry = entry_at(log.now_ms, ops, has_quota);
 
             let before = read(&log.store);
             let may_change = log.store.may_change(&entry, &keys);
@@ -205,7 +207,7 @@ fn writes_of_other_rows_do_not_count_and_neither_does_an_expiry_without_a_quota(
 
     let delete_range = Op::DeleteRange { span: span("b", Some("m")), tokens: None, versioned: true };
     let others = vec![Op::Single(put("p", "1")), delete_range, Op::Close { until: 1 }];
-    let may_change = |ms, quota| log.store.may_change(&entry_at(START_MS + ms, others.clone(), quota), &keys);
-    assert!(!may_change(9, UpkeepQuota::STEP) && !may_change(10, UpkeepQuota::NONE));
-    assert!(may_change(10, UpkeepQuota::STEP));
+    let may_change = |ms, has_quota| log.store.may_change(&entry_at(START_MS + ms, others.clone(), has_quota), &keys);
+    assert!(!may_change(9, true) && !may_change(10, false));
+    assert!(may_change(10, true));
 }

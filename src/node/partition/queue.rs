@@ -18,6 +18,7 @@ use crate::{
     limits::admission::{PartitionAdmission, QUEUE_MAX},
     machines::{PartitionMachine, lock_waits::LockWaits},
 };
+use bytes::Bytes;
 use meridian_base::{
     error::{Error, ErrorKind, Outcome},
     invariant,
@@ -332,16 +333,23 @@ impl WriteQueue {
             };
 
             let command = kv::Command { stamp: self.context.time.stamp(), writes };
-            // An expiry would end each pause. Empty entries remove the rows instead.
-            let is_expiring = self.is_expiring.load(Ordering::Relaxed) || !self.lock_waits.pauses().is_empty();
-            let quota = if is_expiring { kv::UpkeepQuota::NONE } else { kv::UpkeepQuota::STEP };
             let queue = Arc::downgrade(self);
-            self.group.propose(command.encode_with(quota), move |result| {
+            self.group.propose(self.encode(&command), move |result| {
                 if let Some(queue) = queue.upgrade() {
                     queue.end(number, &command.writes, result);
                 }
             });
         }
+    }
+
+    /// Encodes a command with the quota of expired rows that it may remove.
+    fn encode(&self, command: &kv::Command) -> Bytes {
+        // An expiry would end each pause. Empty entries remove the rows instead, and take turns with the readers.
+        if !self.lock_waits.pauses().is_empty() {
+            return command.encode_without_upkeep();
+        }
+        let is_expiring = self.is_expiring.load(Ordering::Relaxed);
+        command.encode_with(if is_expiring { kv::UpkeepQuota::NONE } else { kv::UpkeepQuota::STEP })
     }
 
     /// Takes what Raft says of an entry.
