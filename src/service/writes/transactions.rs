@@ -95,7 +95,10 @@ impl Call<'_> {
                 let Some(Op::Verify(verify)) = request.op else { return Err(op::unknown()) };
                 options = verify.options;
                 pause = verify.pause;
-                self.checks_to_verify(verify.request)
+
+                // With options, it belongs to a read of many rows, which lower limits for batches must not refuse.
+                let is_of_read = options.is_some();
+                self.checks_to_verify(verify.request, is_of_read)
             };
             let all: Vec<_> = requests.into_iter().map(checks_of).collect();
             if let (Some(step), [Ok(checks)]) = (pause, all.as_slice()) {
@@ -144,16 +147,20 @@ impl Call<'_> {
 
     /// Checks what a transaction without writes has read in this partition.
     pub(crate) async fn verify(&self, checks: v1::TransactRequest) -> Result<v1::TransactReply, Error> {
-        let checks = self.checks_to_verify(checks)?;
+        let checks = self.checks_to_verify(checks, false)?;
         let point = self.wait_until_fresh(None).await?;
         self.evaluate(&checks, &point, &mut self.read_locks(&point, true)).await
     }
 
-    fn checks_to_verify(&self, checks: v1::TransactRequest) -> Result<kv::Checks, Error> {
+    fn checks_to_verify(&self, checks: v1::TransactRequest, is_of_read: bool) -> Result<kv::Checks, Error> {
         if !checks.writes.is_empty() {
             return Err(Error::new(ErrorKind::Internal, "a check of a transaction has writes"));
         }
-        query::check_transaction(&checks, self.rules.limits.batch_items_max, self.rules.limits.batch_bytes_max)?;
+        let (items_max, bytes_max) = match is_of_read {
+            true => (query::BATCH_ITEMS_MAX, query::MESSAGE_BYTES_MAX),
+            false => (self.rules.limits.batch_items_max, self.rules.limits.batch_bytes_max),
+        };
+        query::check_transaction(&checks, items_max, bytes_max)?;
         self.rules.checks(checks)
     }
 

@@ -209,6 +209,20 @@ async fn a_forwarded_batch_read_waits_for_room_only_if_its_answer_is_large() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_low_batch_limit_refuses_no_get_of_many_keys_after_a_split() {
+    let _time = virtual_time();
+    let limits = Limits { batch_items_max: 2, ..Limits::default() };
+    let cluster = Cluster::start_with(1, 1, NodeConfig { limits, ..NodeConfig::default() }).await;
+    let client = cluster.client().await;
+    let default = client.keyspace("default");
+    let before = default.get_many((0..20).map(name)).await.unwrap();
+
+    let split = v1::SplitPartitionRequest { keyspace: "default".into(), at: name(10).into(), ..Default::default() };
+    client.admin().split_partition(split).await.unwrap();
+    assert_eq!(default.get_many((0..20).map(name)).await.unwrap().len(), before.len());
+}
+
+#[tokio::test(start_paused = true)]
 async fn configured_batch_limits_apply_in_every_layer() {
     let _time = virtual_time();
     let limits = Limits { batch_items_max: 3_000, batch_bytes_max: 10 << 20, ..Limits::default() };
