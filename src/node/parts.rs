@@ -18,7 +18,9 @@ use super::{
     },
     loading::{Loading, Start},
     machines::{DriverMachine, NewChildren},
-    partition::{Partition, PartitionContext, proposer::Proposer, traffic::ReplicaFigures},
+    partition::{
+        Partition, PartitionContext, failing_reads::FailingReads, proposer::Proposer, traffic::ReplicaFigures,
+    },
     peers::{board::Board, conditions::Conditions, liveness::Liveness, messages::Label},
     pressure::{Served, Shortages},
     replicas::Replicas,
@@ -133,6 +135,7 @@ pub struct Node {
     pub(super) served: Mutex<Served>,
     pub(super) shortages: Mutex<Shortages>,
     pub(super) elections: Mutex<Elections>,
+    pub(super) failing_reads: Mutex<FailingReads>,
     /// The groups whose replicas here make no progress.
     pub(super) stuck: Mutex<Vec<PartitionId>>,
     pub(super) planner: PlannerSettings,
@@ -203,6 +206,7 @@ impl Node {
             served: Mutex::default(),
             shortages: Mutex::default(),
             elections: Mutex::default(),
+            failing_reads: Mutex::default(),
             stuck: Mutex::default(),
             planner,
             figures: Mutex::default(),

@@ -158,6 +158,11 @@ impl Caller for Forwarder {
         metrics::counter!(meridian_telemetry::READ_MOMENTS_TOTAL, "outcome" => how).increment(1);
     }
 
+    fn note_failed_read(&self) {
+        self.count_moment("failed");
+        self.executor.node.note_failed_read();
+    }
+
     fn pause_stamp(&self) -> Option<Version> {
         Some(version_at(self.executor.node.now_ms()))
     }

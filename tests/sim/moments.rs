@@ -3,6 +3,8 @@
 
 use crate::{
     client::{DEADLINE, Writer, ask},
+    dense::lost_majority::findings,
+    faults::slow::Slowness,
     gateways::router,
     world::{Settings, World, simulate},
 };
@@ -12,10 +14,11 @@ use meridian_base::{
     error::{Error, ErrorKind},
     key::{Layout, NodeId, Span},
 };
+use meridian_client::DEADLINE_DEFAULT;
 use meridian_kv as kv;
 use meridian_log::memory::{Lose, SyncTime};
 use meridian_node::{Budgets, Measured, Pause, SplitAt, limit_disk, split_partition};
-use meridian_placement::SplitPoints;
+use meridian_placement::{SplitPoints, diagnosis::Kind};
 use meridian_proto::{
     op::{self, Answer, Op},
     v1,
@@ -45,6 +48,8 @@ crate::scenarios! {
     a_read_needs_no_quorum_outside_its_range,
     rows_that_are_deleted_on_full_nodes_are_one_moment,
     a_far_reader_gets_busy_rows_or_the_cause,
+    busy_rows_are_read_over_long_links,
+    busy_rows_are_read_beside_one_very_slow_disk,
 }
 
 const KEYSPACE: &str = "board";
@@ -517,14 +522,17 @@ fn rows_that_are_deleted_on_full_nodes_are_one_moment() {
 }
 
 fn a_far_reader_gets_busy_rows_or_the_cause() {
-    simulate(7, Settings::default(), async |world| {
+    // A slow sync would stop all writers for longer than a verify takes.
+    let disks = SyncTime { slow_share: 0.0, ..SyncTime::default() };
+    simulate(7, Settings { disks, ..Settings::default() }, async |world| {
         form(&world, 3, Layout::Ordered).await;
         for other in [1, 3] {
             world.network().shape(NodeId(2), NodeId(other), Shape::delay(Duration::from_millis(20)));
         }
         let mut writing = JoinSet::new();
-        for key in ["a", "h", "x"] {
+        for key in ["a", "h", "x"].repeat(4) {
             writing.spawn(count_up(world.clone(), key, Arc::default()));
+            sleep(Duration::from_millis(7)).await;
         }
         let [_, _, get] = all_reads(&v1::ReadOptions::default());
         for _ in 0..10 {
@@ -532,7 +540,7 @@ fn a_far_reader_gets_busy_rows_or_the_cause() {
         }
 
         // A leader with as many pauses as it takes has none for this read, like a leader of release 0.8.
-        let until = Instant::now() + 10 * DEADLINE;
+        let until = Instant::now() + 30 * DEADLINE;
         for n in world.running() {
             for (partition, id) in world.node(n).partitions().iter().flat_map(|one| (0..1_024).map(move |id| (one, id)))
             {
@@ -540,8 +548,15 @@ fn a_far_reader_gets_busy_rows_or_the_cause() {
                 drop(world.on(n, timeout(Duration::ZERO, partition.begin_pause(pause, &|_| {}))).await);
             }
         }
-        let error = ask(&world, 2, get, DEADLINE).await.expect_err("the rows are never quiet");
-        assert!(error.kind() == ErrorKind::DeadlineExceeded && error.message.contains("changed"), "{error}");
+        let is_reported = async || findings(&world).await.iter().any(|finding| finding.kind == Kind::FailingReads);
+        assert!(!is_reported().await);
+        let failing_until = Instant::now() + Duration::from_secs(15);
+        while Instant::now() < failing_until {
+            let error =
+                ask(&world, 2, get.clone(), Duration::from_secs(1)).await.expect_err("the rows are never quiet");
+            assert!(error.kind() == ErrorKind::DeadlineExceeded && error.message.contains("changed"), "{error}");
+        }
+        assert!(is_reported().await);
 
         let mut degrading = v1::ReadOptions::default();
         degrading.set_on_unavailable(v1::OnUnavailable::Degrade);
@@ -549,4 +564,48 @@ fn a_far_reader_gets_busy_rows_or_the_cause() {
         let found = read(&world, 2, get).await.expect("read");
         assert!(found.reads.iter().all(|read| read.degraded && !read.one_moment), "{found:?}");
     });
+}
+
+/// Gets all keys ten times with the default deadline, while writers that do not keep step change three of them.
+async fn get_beside_many_writers(world: &World) {
+    let mut writing = JoinSet::new();
+    for (number, key) in (0..24).zip(["a", "h", "x"].into_iter().cycle()) {
+        let world = world.clone();
+        writing.spawn(async move {
+            sleep(Duration::from_millis(47 * number)).await;
+            for value in 0..u64::MAX {
+                ask(&world, 1, Op::Put(put(key, value)), DEADLINE_DEFAULT).await.expect("readers do not stop writers");
+            }
+        });
+    }
+    sleep(Duration::from_secs(2)).await;
+
+    let [_, _, get] = all_reads(&v1::ReadOptions::default());
+    for _ in 0..10 {
+        ask(world, 2, get.clone(), DEADLINE_DEFAULT).await.expect("writers do not stop readers");
+    }
+    assert!(writing.try_join_next().is_none());
+}
+
+fn busy_rows_are_read_over_long_links() {
+    simulate(13, Settings::default(), async |world| {
+        form(&world, 3, Layout::Ordered).await;
+        Slowness { round_trip_ms: 300, bytes_per_s: 1_250_000, sync_ms: 2 }.install(&world);
+        sleep(Duration::from_secs(5)).await;
+        get_beside_many_writers(&world).await;
+    });
+}
+
+/// The other leaders have to pause for as long as the slow one waits for its disk.
+fn busy_rows_are_read_beside_one_very_slow_disk() {
+    for sync_ms in [350, 1_000] {
+        simulate(14, Settings { replicas: 1, ..Settings::default() }, async |world| {
+            form(&world, 7, Layout::Ordered).await;
+            let hosts = leaders(&world);
+            assert_ne!(hosts[0], hosts[2]);
+            let slow = Duration::from_millis(sync_ms);
+            world.set_pace(hosts[0], SyncTime { min: slow, max: slow, slow_share: 0.0, slow_max: slow });
+            get_beside_many_writers(&world).await;
+        });
+    }
 }

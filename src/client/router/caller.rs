@@ -224,8 +224,11 @@ pub trait Caller: Send + Sync + 'static {
         usize::MAX
     }
 
-    /// Called for each strong read of several partitions, with the way in which it has ended. A server counts these.
+    /// Called for each strong read of several partitions, with the way in which it was proved. A server counts these.
     fn count_moment(&self, _how: &'static str) {}
+
+    /// Called in its place if the read has reached its deadline because its rows were busy.
+    fn note_failed_read(&self) {}
 
     /// The present time, if the caller may pause writes for such a read. Only nodes may.
     fn pause_stamp(&self) -> Option<Version> {

@@ -18,6 +18,7 @@
 //! * writes wait while [`ENTRIES_IN_FLIGHT_MAX`] entries of their partition are in flight, and at most 16,384 wait.
 
 mod deferral;
+pub(crate) mod failing_reads;
 mod flight;
 mod gauges;
 pub(crate) mod lock_queues;

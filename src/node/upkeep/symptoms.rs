@@ -1,4 +1,4 @@
-//! Looks for a hung disk, full links, a far quorum, frequent elections, waiting snapshots, stuck splits and busy
+//! Looks for a hung disk, full links, a far quorum, frequent elections, waiting snapshots, stuck splits, failing reads and busy
 //! rows on this node. It puts them into the node's condition, its metrics and its log.
 //!
 //! The condition gets only values that stay the same while a symptom lasts, because each change is news in a large cluster.
@@ -15,6 +15,7 @@ use meridian_base::key::NodeId;
 use meridian_placement::{Standing, diagnosis::Kind};
 use meridian_telemetry as telemetry;
 use std::{collections::BTreeSet, time::Duration};
+use tokio::time::Instant;
 
 /// After this many pings (1 s), the disk is probed and the links are examined.
 const ROUND_EVERY_PINGS: u64 = 4;
@@ -43,6 +44,16 @@ impl Node {
     pub fn incoming_snapshots(&self) -> meridian_raft::Incoming {
         self.replicas.raft.incoming()
     }
+
+    /// Notes that a strong read of busy rows, which this node has routed, has reached its deadline.
+    pub fn note_failed_read(&self) {
+        self.failing_reads.lock().add(Instant::now());
+    }
+}
+
+fn look_at_reads(node: &Node) {
+    let are_failing = node.failing_reads.lock().are_reported(Instant::now());
+    node.set_host_fault(Kind::FailingReads, are_failing.then_some("their rows change during each attempt"));
 }
 
 /// Reports snapshots that wait for memory, from a long wait on until none waits.
@@ -82,6 +93,7 @@ impl Symptoms {
             look_at_elections(node);
             look_at_snapshots(node);
             self.stuck_changes.look(node);
+            look_at_reads(node);
             self.busy_rows.look(node);
             settings::publish(node);
             settings::follow_leases(node, partners);

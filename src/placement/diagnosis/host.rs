@@ -30,6 +30,7 @@ impl Kind {
             Self::MemoryLimit => "less memory than the settings assume",
             Self::MemoryShared => "other processes or files that share its memory limit",
             Self::ClientsWait => "clients that wait for memory",
+            Self::FailingReads => "strong reads of several partitions that reach their deadlines",
             Self::DroppedPurged => "a recent early deletion of a dropped keyspace",
             Self::EtcdRevisionLarge => "a store whose revision has 15 or more digits",
             Self::ChangeStuck => "a split or merge that does not end",
@@ -138,6 +139,10 @@ const fn advice(fault: Kind) -> (&'static str, &'static str) {
         Kind::ClientsWait => (
             "Let clients send or ask for less at once, or give the node more memory",
             "Small requests of other clients go on; the node's log names the clients that it has disconnected",
+        ),
+        Kind::FailingReads => (
+            "Give these reads a longer deadline, or the option `separate_moments` (`meridian docs history#busy-rows`)",
+            "During an upgrade, this ends when all nodes run the new release",
         ),
         Kind::DroppedPurged => (
             "Delete rows, give the nodes more memory or disk space, or add nodes",

@@ -228,6 +228,8 @@ kinds! {
     MemoryShared = "memory_shared", "capacity.md#what-the-kernel-counts", Warning => None;
     /// Large requests or answers have waited for memory for several seconds.
     ClientsWait = "clients_wait", "capacity.md#requests-and-answers", Warning => None;
+    /// Strong reads of busy rows in several partitions have failed for ten seconds or more, within the last minute.
+    FailingReads = "failing_reads", "../use/history.md#busy-rows", Warning => None;
     /// Within the last hour, a node deleted a dropped keyspace before its time was over.
     DroppedPurged = "dropped_purged", "capacity.md#what-a-node-deletes-by-itself", Warning => None;
     /// A check cannot be made. Let the node read `/proc` and its control group, or reissue a CA of X.509 version 1 as version 3.

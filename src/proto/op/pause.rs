@@ -22,7 +22,7 @@ pub struct BeginPause {
     /// The age of the reader, as a version by the clock of its node. Older requests go first.
     #[prost(fixed64, tag = "2")]
     pub since: u64,
-    /// After this time, writes go on.
+    /// After this time and some commits of the leader, writes go on.
     #[prost(uint32, tag = "3")]
     pub lapse_ms: u32,
 }

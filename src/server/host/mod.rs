@@ -34,7 +34,7 @@ const CHECK_EVERY_MAX: Duration = Duration::from_secs(15);
 /// How often a process that is no node yet looks whether it has become one.
 const WAIT_EVERY: Duration = Duration::from_millis(200);
 /// The faults that the node sets itself.
-const OF_NODE: [Kind; 7] = [
+const OF_NODE: [Kind; 8] = [
     Kind::FilesUnusable,
     Kind::ClientsWait,
     Kind::DroppedPurged,
@@ -42,6 +42,7 @@ const OF_NODE: [Kind; 7] = [
     Kind::DiskUnchecked,
     Kind::ChangeStuck,
     Kind::ChildUnwritten,
+    Kind::FailingReads,
 ];
 
 /// Faults with their causes.

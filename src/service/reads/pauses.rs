@@ -14,6 +14,9 @@ use meridian_proto::{
 use std::{sync::Arc, time::Duration};
 use tokio::time::Instant;
 
+/// A write in the queue can wait for the running sync, and for the entry before its own.
+const COMMITS_PER_FLUSH: u32 = 3;
+
 impl Call<'_> {
     /// Begins or ends a pause of the rows that `checks` name.
     pub(crate) async fn pause(
@@ -40,7 +43,10 @@ impl Call<'_> {
         self.check_leads()?;
         self.pause_reply(&point, checks, |_| false)?;
 
-        let until = self.deadline.min(Instant::now() + Duration::from_millis(begin.lapse_ms.into()));
+        // The reader does not know how long the writes in flight will take here.
+        let lapse =
+            Duration::from_millis(begin.lapse_ms.into()) + COMMITS_PER_FLUSH * self.partition.group().commit_time();
+        let until = self.deadline.min(Instant::now() + lapse);
         let pause = Pause { id: begin.id, since: begin.since, keys: Arc::new(kv::KeySet::of(checks)), until };
         let is_armed = self.partition.begin_pause(pause, &|lock| hurry(self.node, &self.partition, lock)).await;
         self.pause_reply(&point, checks, |_| is_armed)

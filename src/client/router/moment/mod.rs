@@ -179,8 +179,10 @@ fn halfway_to(deadline: Instant) -> Instant {
     deadline - deadline.saturating_duration_since(Instant::now()) / 2
 }
 
-fn always_changed() -> Error {
-    let message = "the rows lie in several partitions, and changed during each attempt to read them at one moment";
+/// The error of a read whose rows were busy. `last` has ended its last attempt.
+fn always_changed(last: &Error) -> Error {
+    let message =
+        format!("the rows changed during each attempt to read their partitions at one moment: {}", last.message);
     let next =
         "allow a longer deadline, or read fewer rows; with `separate_moments`, each partition is read on its own";
     Error::new(ErrorKind::DeadlineExceeded, message).with("next", next)
@@ -235,56 +237,89 @@ impl<C: Caller> Router<C> {
         Ok(answer)
     }
 
-    /// Takes steps 2 and 3 for an answer of several parts, and begins again if they fail.
+    /// Takes step 2 for an answer of several parts, and step 3 if they have changed.
     fn prove<'a>(
         &'a self,
         reading: &'a mut dyn Reading,
         mut answer: Answer,
-        mut parts: Vec<PartRead>,
+        parts: Vec<PartRead>,
     ) -> BoxFuture<'a, Result<Answer, Error>> {
         Box::pin(async move {
-            let deadline = reading.deadline();
-            let last_attempt = deadline - deadline.saturating_duration_since(Instant::now()) / RESERVE_PART;
-            let mut terms = None;
-            let mut backoff = BACKOFF_FIRST;
+            let began = Instant::now();
+            if self.verify_parts(reading, &mut answer, &parts).await? {
+                return Ok(answer);
+            }
 
-            loop {
-                if self.are_unchanged(reading, &parts).await? {
-                    self.caller().count_moment("verified");
-                    label(&mut answer, true);
-                    return Ok(answer);
+            let terms = self.caller().pause_stamp().map(|since| PauseTerms::new(since, began.elapsed()));
+            match Box::pin(self.read_until_proved(reading, parts, terms)).await {
+                Err(error) if error.kind() == ErrorKind::DeadlineExceeded => {
+                    self.caller().note_failed_read();
+                    Err(always_changed(&error))
                 }
-                if let Some(proved) = self.read_busy(reading, &parts, &mut terms).await? {
-                    self.caller().count_moment("paused");
-                    return Ok(proved);
-                }
-
-                if Instant::now() + backoff >= last_attempt {
-                    self.caller().count_moment("failed");
-                    return Err(always_changed());
-                }
-                sleep(backoff).await;
-                backoff = BACKOFF_MAX.min(2 * backoff);
-
-                // Without a pause: if one partition hangs, this waits for it, and the writers of the others go on.
-                (answer, parts) = reading.read().await?;
-                if conclude(&mut answer, &parts) {
-                    return Ok(answer);
-                }
+                ended => ended,
             }
         })
     }
 
-    /// Takes step 3. `terms` are those of the earlier pauses of this read.
+    /// Takes step 2. Returns whether it has proved the answer.
+    async fn verify_parts(
+        &self,
+        reading: &dyn Reading,
+        answer: &mut Answer,
+        parts: &[PartRead],
+    ) -> Result<bool, Error> {
+        let are_unchanged = self.are_unchanged(reading, parts).await?;
+        if are_unchanged {
+            self.caller().count_moment("verified");
+            label(answer, true);
+        }
+        Ok(are_unchanged)
+    }
+
+    /// Takes step 3, and then all three again and again. `terms` is `None` in the router of a client.
+    async fn read_until_proved(
+        &self,
+        reading: &mut dyn Reading,
+        mut parts: Vec<PartRead>,
+        mut terms: Option<PauseTerms>,
+    ) -> Result<Answer, Error> {
+        let deadline = reading.deadline();
+        let last_attempt = deadline - deadline.saturating_duration_since(Instant::now()) / RESERVE_PART;
+        let mut backoff = BACKOFF_FIRST;
+
+        loop {
+            if let Some(proved) = self.read_busy(reading, &parts, terms.as_mut()).await? {
+                self.caller().count_moment("paused");
+                return Ok(proved);
+            }
+
+            if Instant::now() + backoff >= last_attempt {
+                return Err(Error::new(ErrorKind::DeadlineExceeded, "no time is left for another one"));
+            }
+            sleep(backoff).await;
+            backoff = BACKOFF_MAX.min(2 * backoff);
+
+            // Without a pause: if one partition hangs, this waits for it, and the writers of the others go on.
+            let mut answer;
+            (answer, parts) = reading.read().await?;
+            if conclude(&mut answer, &parts) || self.verify_parts(reading, &mut answer, &parts).await? {
+                return Ok(answer);
+            }
+        }
+    }
+
+    /// Takes step 3 once.
     async fn read_busy(
         &self,
         reading: &mut dyn Reading,
         parts: &[PartRead],
-        terms: &mut Option<PauseTerms>,
+        terms: Option<&mut PauseTerms>,
     ) -> Result<Option<Answer>, Error> {
-        if let Some(now) = self.caller().pause_stamp() {
-            let terms = terms.get_or_insert_with(|| PauseTerms::new(now));
-            return Box::pin(self.read_paused(reading, parts, terms)).await;
+        if let Some(terms) = terms {
+            let began = Instant::now();
+            let answer = Box::pin(self.read_paused(reading, parts, terms)).await;
+            terms.note_attempt(began.elapsed());
+            return answer;
         }
 
         // That node has just answered, and has some of the rows.

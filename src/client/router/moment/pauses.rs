@@ -25,10 +25,12 @@ use meridian_proto::{
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Writers wait this long at most for the first pause of a read. A pause ends much earlier, unless this node stalls.
-const LAPSE_FIRST: Duration = Duration::from_millis(200);
-/// Each further pause may last twice as long, up to this time.
-const LAPSE_MAX: Duration = Duration::from_secs(2);
+/// A pause lapses after this time at the earliest. It usually ends much earlier, unless this node stalls.
+const LAPSE_MIN: Duration = Duration::from_millis(200);
+/// The longest pause that a reader asks for. Each leader adds the time for its own writes in flight.
+const LAPSE_MAX: Duration = Duration::from_secs(3);
+/// A pause lasts for about three rounds like a verify, and a page reads its partitions one after the other.
+const VERIFIES_PER_LAPSE: u32 = 6;
 /// A page that has left its paused keys pauses this many times more partitions.
 const WIDENING: usize = 4;
 
@@ -42,8 +44,14 @@ pub(super) struct PauseTerms {
 }
 
 impl PauseTerms {
-    pub(super) const fn new(since: Version) -> Self {
-        Self { since, lapse: LAPSE_FIRST, partitions: None }
+    /// `verify_time` is how long the verify of the read took. It tells how far away the leaders are.
+    pub(super) fn new(since: Version, verify_time: Duration) -> Self {
+        Self { since, lapse: LAPSE_MAX.min(LAPSE_MIN + VERIFIES_PER_LAPSE * verify_time), partitions: None }
+    }
+
+    /// Lengthens the next pause. An attempt takes longer than its lapse if one of the leaders has a slow disk.
+    pub(super) fn note_attempt(&mut self, took: Duration) {
+        self.lapse = LAPSE_MAX.min(2 * self.lapse.max(took));
     }
 }
 
@@ -109,7 +117,6 @@ impl<C: Caller> Router<C> {
         let mut open = OpenPauses { router: self.clone(), target, probes };
 
         let lapse_ms = terms.lapse.as_millis() as u32;
-        terms.lapse = LAPSE_MAX.min(2 * terms.lapse);
         let begins = open.requests(|_, id| PauseStep::Begin(BeginPause { id, since: terms.since, lapse_ms }));
         let Some(begun) = open.ask(begins, reading.deadline()).await? else { return Ok(None) };
 
