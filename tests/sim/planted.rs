@@ -212,7 +212,7 @@ fn provocation(bug: Bug) -> Provocation {
         Bug::VerifySkipsConcurrentRead | Bug::VerifySkipsEarlierRead => {
             new(10, &[Transactions], &[], few_lists, &["cycle"])
         }
-        Bug::RecordRemovedEarly => new(10, &[Transfers], DEATHS, across, HALF),
+        Bug::RecordRemovedEarly => new(10, &[Transfers], &["crash"], many_open_transactions, HALF),
         Bug::LostCoordinatorIgnored => new(5, &[Transfers], DEATHS, across, &["liveness: "]),
         Bug::ChangesUntilTooHigh => new(5, &[Watch], &[], across, &["lost-event"]),
         Bug::SnapshotWithoutRecords => new(10, &[Transfers], DEATHS, across_with_snapshots, APART),
@@ -301,6 +301,15 @@ fn provocation(bug: Bug) -> Provocation {
 fn across(plan: &mut Plan) {
     plan.links = Links { delay_min_us: 1_000, delay_max_us: 10_000, loss: 0.0, duplicate: 0.0, reorder: 0.0 };
     plan.workloads.iter_mut().for_each(|work| (work.across, work.partitions) = (0.7, 4));
+}
+
+/// Transactions rarely conflict and their last steps travel for long, so a crash finds some that are committed but not finished.
+fn many_open_transactions(plan: &mut Plan) {
+    across(plan);
+    slow_links(plan);
+    for work in &mut plan.workloads {
+        *work = Work { clients: 12, keys: 32, pause_ms: (1, 10), ..work.clone() };
+    }
 }
 
 /// Transactions are fast, and often write the lists that others are reading.
