@@ -11,7 +11,7 @@
 //!
 //! How to add a format that the previous release cannot read:
 //!
-//! 1. It belongs to level 9, because level 8 is released. Raise [`Level::LATEST`], and add a constant that names the feature.
+//! 1. It belongs to level 9, because level 8 is released. Add a constant that names the feature.
 //! 2. Where it would be proposed or sent, call [`ClusterLevel::require`]. The user then reads what to do.
 //! 3. Reading needs no check: a release reads the formats of all levels up to its own.
 //!
@@ -36,7 +36,9 @@ impl Level {
     /// The lowest level at which a node of this release serves.
     pub const OLDEST: Self = Self(8);
     /// The highest level that this release knows.
-    pub const LATEST: Self = Self(8);
+    pub const LATEST: Self = Self(9);
+    /// Logs and snapshots have the holds of long scans.
+    pub const RANGE_HOLDS: Self = Self(9);
 
     /// The level with this number, as messages have it. 0 stands for a field that was left out, which means the first
     /// level.

@@ -209,8 +209,6 @@ bugs! {
 
     /// A replica answers a read at a time before it has all writes up to that time.
     TimeNotClosed = "time-not-closed", "reads from followers without a closed timestamp", "history (missing write)";
-    /// A snapshot takes the time of the partition that answers first, not the latest of all.
-    SnapshotOpenedEarly = "snapshot-opened-early", "snapshots that miss acknowledged writes", "history (stale snapshot)";
     /// A difference does not say where rows were removed.
     DifferenceWithoutRemovals = "difference-without-removals", "incremental backups that bring deleted rows back", "backup";
     /// A backup counts as complete although some of its pages are newer than the others.
@@ -319,7 +317,11 @@ bugs! {
     TornReads = "torn-reads", "release 0.7", "bank (a sum or a count that never existed)";
     /// A read of busy rows returns them although a write has ended one of its pauses.
     BrokenPauseBelieved = "broken-pause-believed", "release 0.8", "bank (a sum or a count that never existed)";
-    /// A scan with a snapshot takes the earliest time of its partitions.
+    /// A snapshot takes the latest time of its partitions, although its rows have changed meanwhile.
+    TimeTakenForMoment = "time-taken-for-moment", "release 0.8", "bank (a state that never existed)";
+    /// Each page of an iterator has a moment of its own.
+    PagesOfSeveralMoments = "pages-of-several-moments", "release 0.8", "bank (a sum that never existed)";
+    /// A snapshot takes the earliest time of its partitions.
     MomentOfEarliestPart = "moment-of-earliest-part", "a stale snapshot", "bank (a read without an acknowledged batch)";
     /// A leader with a full disk overlooks that its successor is drained, and a drained leader that its successor is full.
     SuccessorByOneFault = "successor-by-one-fault", "release 0.5", "terms under faults that last";

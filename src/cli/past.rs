@@ -21,7 +21,7 @@ pub struct PastArgs {
     /// Read the rows as they were: -5m, a time such as 2026-12-23T06:00:00Z, or a version (see docs/use/history.md)
     #[arg(long, value_name = "TIME", allow_hyphen_values = true, value_parser = time)]
     at: Option<Time>,
-    /// Read all rows as they are at one moment, when the command begins
+    /// Read all rows at one moment of this command, at any --consistency
     #[arg(long, conflicts_with = "at")]
     snapshot: bool,
 }

@@ -53,9 +53,6 @@ impl<K: KeyType> Keyspace<K> {
     }
 
     /// Reads many rows. The answer has one item for each key, in the order of the keys.
-    ///
-    /// The rows are not read at one moment: a write that happens meanwhile can be seen in one row and missing in
-    /// another.
     pub fn get_many<Q: IntoKey<K>>(&self, keys: impl IntoIterator<Item = Q>) -> GetMany<K> {
         let (keys, read) = (keys.into_iter().map(IntoKey::into_key).collect(), ReadChoice::default());
         GetMany { keyspace: self.clone(), keys, read, deadline: self.client.deadline() }

@@ -363,6 +363,9 @@ pub fn check_scan(scan: &v1::ScanRequest) -> Result<(), Error> {
     if v1::OnPartitionFailure::try_from(scan.on_partition_failure).is_err() {
         return Err(Error::field("on_partition_failure", "not a value of OnPartitionFailure; use FAIL or SKIP"));
     }
+    if v1::HoldAction::try_from(scan.hold).is_err() {
+        return Err(Error::field("hold", "not a value of HoldAction; use RENEW or RELEASE"));
+    }
     let at = scan.options.as_ref().map_or(0, |options| options.at);
     let is_whole = scan.limit.is_none()
         && scan.order() != v1::Order::Descending

@@ -17,7 +17,7 @@ use super::{
     keys::{IntoBytes, KeyType, RawKeys, Row, empty},
     query::{self, BATCH_ITEMS_MAX},
     remote::first_get::Asked,
-    router::mismatched,
+    router::{SCAN_RESTARTS_MAX, may_restart, mismatched},
 };
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream};
@@ -107,8 +107,8 @@ read_methods!(Scan);
 macro_rules! moment_methods {
     ($name:ident) => {
         impl<K: KeyType> $name<K> {
-            /// Makes the whole read show one moment, or fail. That includes all pages of a scan, which must end within five
-            /// minutes. It has every write that was acknowledged before, at any consistency.
+            /// Makes the whole read show one moment, or fail. It has every write that was acknowledged before, at any
+            /// consistency. The page tokens and the parts of a scan then have that moment, too.
             pub fn snapshot(mut self) -> Self {
                 self.read.options.snapshot = true;
                 self
@@ -199,7 +199,8 @@ impl<K: KeyType> IntoFuture for Get<K> {
 
 /// Reads many rows. The result has an item for each key, in the order of the keys.
 ///
-/// A linearizable or lease read of up to 1,000 keys shows one moment.
+/// A linearizable or lease read shows one moment. Beyond 1,000 keys, that needs the right to read all rows from the lowest key to
+/// the highest.
 #[derive(Debug)]
 #[must_use = "nothing is sent until it is awaited"]
 pub struct GetMany<K: KeyType> {
@@ -221,15 +222,40 @@ impl<K: KeyType> GetMany<K> {
             query::check_items("keys", self.keys.len())?;
         }
 
-        // Each request has as many keys as a node accepts.
+        if !needs_several {
+            return self.read_pieces(0, until).await;
+        }
+
+        let keyspace = self.keyspace.clone();
+        let router = keyspace.client().router();
+        let all = v1::BatchGetRequest {
+            keyspace: keyspace.name(),
+            keys: self.keys,
+            options: self.read.to_pb(),
+            ..Default::default()
+        };
+        let held = router.hold_keys(&all, until).await?;
+        self.keys = all.keys;
+        self.read.options.separate_moments |= held.moment == 0;
+
+        let read = self.read_pieces(held.moment, until).await;
+        router.release_keys(held).await;
+        read
+    }
+
+    /// Reads the rows at a moment, or with 0 at present. Each request has as many keys as a node accepts.
+    async fn read_pieces(
+        mut self,
+        moment: u64,
+        until: Instant,
+    ) -> Result<(Vec<Option<Row<K>>>, Vec<v1::ReadInfo>), Error> {
         let mut rows = Vec::with_capacity(self.keys.len());
         let mut reads = Vec::with_capacity(self.keys.len());
-        self.read.options.separate_moments |= needs_several;
         loop {
             let later = self.keys.split_off(self.keys.len().min(BATCH_ITEMS_MAX));
             let (keyspace, options) = (self.keyspace.name(), self.read.to_pb());
             let keys = std::mem::replace(&mut self.keys, later);
-            let get = v1::BatchGetRequest { keyspace, keys, options, ..Default::default() };
+            let get = v1::BatchGetRequest { keyspace, keys, options, moment, ..Default::default() };
             let left = until.saturating_duration_since(Instant::now());
             let Answer::BatchGet(reply) = self.keyspace.execute(Op::BatchGet(get), left).await? else {
                 return Err(mismatched().into());
@@ -301,7 +327,7 @@ into_future!(Count, u64);
 
 /// Reads the rows of a range, in the order of their keys.
 ///
-/// Each page of a linearizable or lease scan shows one moment. With [`snapshot`](Self::snapshot), all pages show the same one.
+/// A linearizable or lease scan shows one moment, with all its pages. A loop sees no row that is written while it runs.
 #[derive(Debug)]
 #[must_use = "nothing is sent until it is awaited"]
 pub struct Scan<K: KeyType> {
@@ -322,6 +348,14 @@ pub struct Page<K: KeyType> {
     pub missing: Vec<v1::MissingRange>,
     /// Where the next page begins, for [`Scan::page_token`]. Empty: this is the last page.
     pub next: Bytes,
+}
+
+impl<K: KeyType> Page<K> {
+    fn of_pb(page: v1::ScanReply, read: &ReadChoice) -> Result<Self, Error> {
+        read.saw(&page.reads)?;
+        let rows: Result<Vec<Row<K>>, Error> = page.rows.into_iter().map(Row::of_pb).collect();
+        Ok(Self { rows: rows?, reads: page.reads, missing: page.missing, next: page.next_page_token })
+    }
 }
 
 impl<K: KeyType> Scan<K> {
@@ -360,7 +394,8 @@ impl<K: KeyType> Scan<K> {
         self
     }
 
-    /// Continues an earlier scan with the same range and options, from its [`Page::next`].
+    /// Continues an earlier scan with the same range and options, from its [`Page::next`]. That works at any later time, and
+    /// reads a new moment. Only the token of a [`snapshot`](Self::snapshot) has the old one.
     pub fn page_token(mut self, token: impl IntoBytes) -> Self {
         self.request.page_token = token.into_bytes();
         self
@@ -375,7 +410,7 @@ impl<K: KeyType> Scan<K> {
 
     /// Divides the scan into at most `parts` scans of about equally many partitions, for tasks that run at the same time.
     /// Together they return each row once, and one after the other they have the order of this scan. A scan of a hashed
-    /// keyspace stays whole.
+    /// keyspace stays whole. Each part has a moment of its own, unless the scan has a [`snapshot`](Self::snapshot).
     ///
     /// ```no_run
     /// # async fn example(rows: meridian::client::Keyspace) -> Result<(), meridian::client::Error> {
@@ -389,12 +424,23 @@ impl<K: KeyType> Scan<K> {
     /// # Errors
     /// If the scan has a limit, an offset or a delimiter, if it is invalid, or if `parts` is 0.
     pub async fn split(self, parts: usize) -> Result<Vec<Self>, Error> {
-        let Self { keyspace, request, read, deadline } = &self;
-        let part = |page_token| {
-            let request = v1::ScanRequest { page_token, ..request.clone() };
-            Self { keyspace: keyspace.clone(), request, read: read.clone(), deadline: *deadline }
-        };
-        Ok(self.tokens_of_parts(parts).await?.into_iter().map(part).collect())
+        Ok(self.tokens_of_parts(parts).await?.into_iter().map(|token| self.again().page_token(token)).collect())
+    }
+
+    /// The same scan once more.
+    #[doc(hidden)]
+    pub fn again(&self) -> Self {
+        Self {
+            keyspace: self.keyspace.clone(),
+            request: self.request.clone(),
+            read: self.read.clone(),
+            deadline: self.deadline,
+        }
+    }
+
+    fn into_request(self) -> (Keyspace<K>, v1::ScanRequest, ReadChoice) {
+        let request = v1::ScanRequest { keyspace: self.keyspace.name(), options: self.read.to_pb(), ..self.request };
+        (self.keyspace, request, self.read)
     }
 
     /// The page tokens with which the scans of [`Self::split`] begin.
@@ -405,18 +451,25 @@ impl<K: KeyType> Scan<K> {
         Ok(self.keyspace.client().router().split_scan(scan, parts, Instant::now() + self.deadline).await?)
     }
 
+    /// Reads only the first page, or the one at the [`page_token`](Self::page_token). It asks only the partitions that have its
+    /// rows, so use it for the "next page" of a web site.
+    ///
+    /// # Errors
+    /// As of the scan itself.
+    pub async fn page(self) -> Result<Page<K>, Error> {
+        let deadline = self.deadline;
+        let (keyspace, request, read) = self.into_request();
+        let Answer::Scan(page) = keyspace.execute(Op::Scan(request), deadline).await? else {
+            return Err(mismatched().into());
+        };
+        Page::of_pb(page, &read)
+    }
+
     /// Returns the pages one after the other. The stream ends after an error.
-    pub fn pages(mut self) -> impl Stream<Item = Result<Page<K>, Error>> + Send + Unpin + use<K> {
-        self.request.keyspace = self.keyspace.name();
-        self.request.options = self.read.to_pb();
-        let read = self.read;
-        let pages = self.keyspace.client().router().scan_pages(self.request, self.deadline);
-        Box::pin(pages.map(move |page| {
-            let page = page?;
-            read.saw(&page.reads)?;
-            let rows: Result<Vec<Row<K>>, Error> = page.rows.into_iter().map(Row::of_pb).collect();
-            Ok(Page { rows: rows?, reads: page.reads, missing: page.missing, next: page.next_page_token })
-        }))
+    pub fn pages(self) -> impl Stream<Item = Result<Page<K>, Error>> + Send + Unpin + use<K> {
+        let deadline = self.deadline;
+        let (keyspace, request, read) = self.into_request();
+        Box::pin(keyspace.client().router().iterate(request, deadline).map(move |page| Page::of_pb(page?, &read)))
     }
 
     /// Returns the rows one after the other. A long scan reads ahead. The stream ends after an error.
@@ -425,6 +478,28 @@ impl<K: KeyType> Scan<K> {
     }
 
     async fn run(self) -> Result<Vec<Row<K>>, Error> {
+        match self.again().collect().await {
+            Err(error) => self.restart_after(error).await,
+            rows => rows,
+        }
+    }
+
+    /// Reads all rows at a new moment, if `error` says that the nodes have forgotten the first one.
+    #[doc(hidden)]
+    pub async fn restart_after(self, mut error: Error) -> Result<Vec<Row<K>>, Error> {
+        for _ in 0..SCAN_RESTARTS_MAX {
+            if !may_restart(&self.request, error.as_inner()) {
+                break;
+            }
+            error = match self.again().collect().await {
+                Ok(rows) => return Ok(rows),
+                Err(error) => error,
+            };
+        }
+        Err(error)
+    }
+
+    async fn collect(self) -> Result<Vec<Row<K>>, Error> {
         self.pages()
             .try_fold(Vec::new(), |mut rows, mut page| async move {
                 if rows.is_empty() {

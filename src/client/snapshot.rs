@@ -36,7 +36,8 @@ impl Client {
     /// `KEYSPACE_UNKNOWN`; `NO_QUORUM` if one of their partitions has none; `PERMISSION_DENIED` unless the user may read all
     /// their rows.
     pub async fn snapshot<N: Into<String>>(&self, keyspaces: impl IntoIterator<Item = N>) -> Result<Snapshot, Error> {
-        let request = v1::SnapshotRequest { keyspaces: keyspaces.into_iter().map(Into::into).collect() };
+        let request =
+            v1::SnapshotRequest { keyspaces: keyspaces.into_iter().map(Into::into).collect(), ..Default::default() };
         match self.run(Op::Snapshot(request), self.deadline()).await? {
             Answer::Snapshot(reply) => Ok(Snapshot { client: self.clone(), time: Time::from_version(reply.at) }),
             _ => Err(mismatched().into()),

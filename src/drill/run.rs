@@ -245,6 +245,7 @@ impl Run<'_> {
         workload_settings.page_rows = PAGE_ROWS;
         workload_settings.across = ACROSS;
         workload_settings.positions = true;
+        workload_settings.has_old_nodes = settings.beside.as_ref().is_some_and(|other| *other != settings.binary);
         workload_settings.backups = export::folder(settings, workload).join("backups").to_str().map(str::to_owned);
         let levels = settings.levels.iter().filter(|level| workload != Workload::Register || level.mode.is_strong());
         let levels: Vec<_> = levels.copied().collect();

@@ -28,7 +28,8 @@ pub(super) async fn begin(cluster: &mut Cluster, settings: &Settings, recovery_m
 /// Raises the feature level. All nodes must run the release that is tested. Then starts one of them with the other
 /// release, and with its own again when it was refused. Returns what went wrong.
 ///
-/// If the other release knows the latest feature level, too, there is nothing to do.
+/// If the other release knows the latest feature level, too, there is nothing to do. Nor is a node refused that has the
+/// tested program as its other one.
 ///
 /// # Errors
 /// When the system refuses to start or to kill a process.
@@ -38,7 +39,10 @@ pub(super) async fn finish(cluster: &mut Cluster, recovery_max: Duration) -> Res
         Ok(_) => return Ok(None),
         Err(why) => return Ok(Some(format!("the upgrade cannot be finished: {why}"))),
     }
-    let Some(node) = cluster.nodes.last_mut() else { return Ok(None) };
+    let last = cluster.nodes.last_mut();
+    let Some(node) = last.filter(|node| node.command.beside.as_ref() != Some(&node.command.program)) else {
+        return Ok(None);
+    };
     let name = node.name.clone();
     node.kill()?;
     node.command.runs_beside = true;

@@ -15,6 +15,7 @@ use super::extra::Hold;
 use super::item::{Action, ITEM_HEAD_MAX, Item, WriteId, decode_items, encode_items};
 use super::lock::TransactionId;
 use super::step::{Phase, Step};
+use super::table::RangeHold;
 use super::upkeep_quota::UpkeepQuota;
 use bytes::Bytes;
 use meridian_base::key::{Span, Tokens, Version};
@@ -84,6 +85,8 @@ pub enum Op {
         /// Its id.
         id: u64,
     },
+    /// Begins or renews the hold of a scan. It has an effect only while another hold keeps a history. Needs feature level 9.
+    HoldRange(Box<RangeHold>),
     /// Raises the partition's time, so that all later writes get higher versions. Unlike a later stamp, it ends no rows.
     Close {
         /// The time.
@@ -111,7 +114,9 @@ impl Op {
             Self::Transaction(transaction) => transaction.items.first().map_or(&EMPTY, |item| &item.key),
             Self::Step(step) => self.items().first().map_or(&step.position, |item| &item.key),
             Self::Etcd(command) => command.first_key().unwrap_or(&EMPTY),
-            Self::Hold { .. } | Self::Release { .. } | Self::Close { .. } | Self::Forget(_) => &EMPTY,
+            Self::Hold { .. } | Self::HoldRange(_) | Self::Release { .. } | Self::Close { .. } | Self::Forget(_) => {
+                &EMPTY
+            }
         }
     }
 
@@ -123,6 +128,7 @@ impl Op {
             Self::Batch(items) => items,
             Self::DeleteRange { .. }
             | Self::Hold { .. }
+            | Self::HoldRange(_)
             | Self::Release { .. }
             | Self::Close { .. }
             | Self::Forget(_)
@@ -178,6 +184,7 @@ const OP_CLOSE: u8 = 8;
 const OP_STEP: u8 = 9;
 const OP_FORGET: u8 = 10;
 const OP_ETCD: u8 = 11;
+const OP_HOLD_RANGE: u8 = 12;
 
 /// Most writes for which memory is reserved before they are decoded. The entry may be damaged and announce more writes
 /// than it has.
@@ -324,6 +331,12 @@ impl Write {
                 Op::Forget(ids) => ids.len() * TransactionId::BYTES_MAX,
                 Op::Etcd(command) => command.encoded_len(),
                 Op::Hold { .. } => HOLD_BYTES_MAX,
+                Op::HoldRange(hold) => {
+                    RANGE_HEAD_MAX
+                        + size_of::<u64>()
+                        + hold.keys.start.len()
+                        + hold.keys.end.as_ref().map_or(0, Bytes::len)
+                }
                 Op::Release { .. } | Op::Close { .. } => size_of::<u64>(),
             }
     }
@@ -385,6 +398,10 @@ impl Op {
                 put_u64(out, *id);
                 put_varint(out, hold.window_ms);
             }
+            Self::HoldRange(hold) => {
+                out.push(OP_HOLD_RANGE);
+                hold.encode(out);
+            }
             Self::Close { until } => {
                 out.extend_from_slice(&[OP_CLOSE]);
                 put_u64(out, *until);
@@ -424,6 +441,7 @@ impl Op {
                 versioned: tag == OP_DELETE_RANGE_AT,
             },
             OP_HOLD => Self::Hold { id: reader.u64()?, hold: Hold { window_ms: reader.varint()? } },
+            OP_HOLD_RANGE => Self::HoldRange(Box::new(RangeHold::decode(reader)?)),
             OP_CLOSE => Self::Close { until: reader.u64()? },
             OP_STEP => Self::Step(Box::new(Step::read(reader, buffer)?)),
             OP_FORGET => Self::Forget(list(reader, TransactionId::decode)?),

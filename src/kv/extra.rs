@@ -171,23 +171,28 @@ pub(super) fn put_change(out: &mut Vec<u8>, version: Version, key: &[u8], before
     put_u64(out, version);
     put_bytes(out, key);
     out.extend_from_slice(&[u8::from(before.is_some())]);
-    if let Some(row) = before.map(PackedRow::row) {
-        put_u64(out, row.version);
-        put_u64(out, row.expiry.at_ms);
-        put_u64(out, row.expiry.lease);
-        put_bytes(out, row.value);
-    }
+    before.into_iter().for_each(|row| put_row(out, row));
+}
+
+/// Encodes an old row without its key.
+pub(super) fn put_row(out: &mut Vec<u8>, row: &PackedRow) {
+    let row = row.row();
+    put_u64(out, row.version);
+    put_u64(out, row.expiry.at_ms);
+    put_u64(out, row.expiry.lease);
+    put_bytes(out, row.value);
 }
 
 /// Reads what [`put_change`] has written.
 pub(super) fn read_change(reader: &mut Reader<'_>) -> Result<Recorded, DecodeError> {
     let (version, key) = (reader.u64()?, reader.bytes()?);
-    let before = if reader.flag()? {
-        let version = reader.u64()?;
-        let expiry = Expiry { at_ms: reader.u64()?, lease: reader.u64()? };
-        Some(PackedRow::new(key, RowRef { value: reader.bytes()?, version, expiry }))
-    } else {
-        None
-    };
+    let before = if reader.flag()? { Some(read_row(reader, key)?) } else { None };
     Ok((version, key.into(), before))
+}
+
+/// Reads what [`put_row`] has written.
+pub(super) fn read_row(reader: &mut Reader<'_>, key: &[u8]) -> Result<PackedRow, DecodeError> {
+    let version = reader.u64()?;
+    let expiry = Expiry { at_ms: reader.u64()?, lease: reader.u64()? };
+    Ok(PackedRow::new(key, RowRef { value: reader.bytes()?, version, expiry }))
 }

@@ -120,5 +120,8 @@ pub use store::{
     Changes, ChangesSpec, Child, EtcdExport, EtcdRead, EtcdView, EventBudget, EventFilter, KeySet, NoChanges, NoRows,
     OpenTransaction, Page, PastPage, SCAN_EXAMINED_MAX, ScanSpec, ScannedRow, Store, StoreConfig, end_transactions,
 };
-pub use table::{Change as RowChange, Expiry, Garbage, PREFETCH_ROWS_MAX, Position, Row, RowRef, Scrubbed};
+pub use table::{
+    Change as RowChange, Expiry, Garbage, HISTORY_BYTES_MIN, PREFETCH_ROWS_MAX, Position, RangeHold, Row, RowRef,
+    Scrubbed,
+};
 pub use upkeep_quota::UpkeepQuota;

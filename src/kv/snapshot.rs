@@ -13,8 +13,8 @@
 //!
 //! ```text
 //! frame: length of the body u32 · body · CRC-32 of length and body, begun with the CRC of the frame before
-//! order: one header · extra? · records* · sessions* · rows in ascending order* · changes* · horizons? · one end, with the number of
-//!        rows and the digest of the state
+//! order: one header · extra? · records* · sessions* · rows in ascending order* · changes* · held rows* · holds? · horizons? ·
+//!        one end, with the number of rows and the digest of the state
 //! ```
 //!
 //! | format | written for |
@@ -25,18 +25,19 @@
 //! | 4 | partitions whose changes are remembered for watchers. The changes are in frames of their own, and so are the [`Horizons`] |
 //! | 5 | partitions with [`Records`] of transactions over several partitions, each in a frame of its own |
 //! | 6 | partitions whose sessions have answers to the items of a batch that is not atomic |
+//! | 7 | partitions whose rows a scan [holds](super::RangeHold). Only feature level 9 has such holds |
 //!
 //! Each checksum depends on all frames before it. So [`Restore`] notices if a frame was changed, lost, repeated or
 //! moved. It takes the bytes in pieces of any length.
 
 use super::bounds::Bounds;
 use super::codec::{DecodeError, Reader, put_bytes, put_span, put_u64, put_varint};
-use super::extra::{Extra, put_change, read_change};
+use super::extra::{Extra, put_change, put_row, read_change, read_row};
 use super::lock::Keys;
 use super::records::Records;
 use super::session::{Clients, SessionLimits, Sessions};
 use super::state::State;
-use super::table::{History, Horizons, Position, Recorded, Table, decode_row};
+use super::table::{HeldRanges, History, HoldId, Horizons, PackedRow, Position, Recorded, Table, decode_row};
 use bytes::Bytes;
 use meridian_base::key::{Layout, Span, Version};
 use meridian_base::plant::{Bug, planted};
@@ -56,6 +57,8 @@ const SNAPSHOT_FORMAT_CHANGES: u8 = 4;
 const SNAPSHOT_FORMAT_RECORDS: u8 = 5;
 /// The format of a state with answers to the items of a batch.
 const SNAPSHOT_FORMAT_ITEMS: u8 = 6;
+/// The format of a state with holds of ranges.
+const SNAPSHOT_FORMAT_HELD: u8 = 7;
 
 const HEADER: u8 = 1;
 const SESSIONS: u8 = 2;
@@ -65,6 +68,8 @@ const EXTRA: u8 = 5;
 const CHANGES: u8 = 6;
 const HORIZONS: u8 = 7;
 const RECORD: u8 = 8;
+const HELD_ROWS: u8 = 9;
+const HOLDS: u8 = 10;
 
 const LENGTH_BYTES: usize = 4;
 const CRC_BYTES: usize = 4;
@@ -115,6 +120,8 @@ enum Stage {
     Rows,
     /// Changes after this position.
     Changes(Position),
+    /// Held rows after this one.
+    HeldRows(Option<(HoldId, Bytes)>),
     Horizons,
     End,
     Done,
@@ -137,6 +144,8 @@ pub(super) struct RunningSnapshot {
     digest: u64,
     /// The changes up to this version belong to the snapshot. `None`: it has no changes.
     changes_until: Option<Version>,
+    /// Whether its format can have holds of ranges.
+    has_holds: bool,
 }
 
 impl RunningSnapshot {
@@ -147,7 +156,9 @@ impl RunningSnapshot {
         let mut header = Vec::new();
         header.extend_from_slice(MAGIC);
         let changes_until = state.table.history().filter(|_| with_changes).map(|_| state.last_version);
+        let has_holds = with_changes && state.table.history().is_some_and(|history| !history.held.is_empty());
         let format = match changes_until {
+            _ if has_holds => SNAPSHOT_FORMAT_HELD,
             _ if sessions.has_items() => SNAPSHOT_FORMAT_ITEMS,
             _ if !state.records.is_empty() => SNAPSHOT_FORMAT_RECORDS,
             Some(_) => SNAPSHOT_FORMAT_CHANGES,
@@ -174,7 +185,18 @@ impl RunningSnapshot {
         let (clients, digest) = (sessions.clients().clone(), state.digest());
         let records = state.records.encode().into_iter();
         state.table.freeze();
-        Self { stage: Stage::Header, crc: 0, header, extra, records, clients, rows: 0, digest, changes_until }
+        Self {
+            stage: Stage::Header,
+            crc: 0,
+            header,
+            extra,
+            records,
+            clients,
+            rows: 0,
+            digest,
+            changes_until,
+            has_holds,
+        }
     }
 
     /// The next frame, of about `bytes_max` bytes; `None` after the last. `table` is the table that [`Self::begin`] has
@@ -218,7 +240,10 @@ impl RunningSnapshot {
                 self.stage = Stage::Changes(last);
                 return Some(self.end_frame(frame));
             }
-            self.stage = Stage::Horizons;
+            self.stage = Stage::HeldRows(None);
+        }
+        if let Some(frame) = self.next_of_holds(table, bytes_max) {
+            return Some(self.end_frame(frame));
         }
         if let Stage::Horizons = self.stage {
             self.stage = Stage::End;
@@ -241,6 +266,23 @@ impl RunningSnapshot {
             return Some(self.end_frame(frame));
         }
         None
+    }
+
+    /// The next frame of held rows or of their holds. They come after the changes, so that a change that is forgotten meanwhile is
+    /// in one of the two.
+    fn next_of_holds(&mut self, table: &Table, bytes_max: usize) -> Option<Vec<u8>> {
+        let Stage::HeldRows(after) = &self.stage else { return None };
+        let held = table.history().filter(|_| self.has_holds).map(|history| &history.held);
+        if let Some((last, frame)) = held.and_then(|held| next_held_rows(held, after.as_ref(), bytes_max)) {
+            self.stage = Stage::HeldRows(Some(last));
+            return Some(frame);
+        }
+
+        // The holds come after their rows, because they may have been narrowed meanwhile.
+        self.stage = Stage::Horizons;
+        let mut frame = begin_frame(HOLDS);
+        held?.encode(&mut frame);
+        Some(frame)
     }
 
     /// The next changes after a position, with the position of the last one.
@@ -283,6 +325,26 @@ impl RunningSnapshot {
     }
 }
 
+/// The next held rows, with the place of the last one.
+fn next_held_rows(
+    held: &HeldRanges,
+    after: Option<&(HoldId, Bytes)>,
+    bytes_max: usize,
+) -> Option<((HoldId, Bytes), Vec<u8>)> {
+    let mut frame = begin_frame(HELD_ROWS);
+    let mut last = None;
+    for (id, key, row) in held.rows_after(after) {
+        if last.is_some() && frame.len() >= bytes_max {
+            break;
+        }
+        id.encode(&mut frame);
+        put_bytes(&mut frame, key);
+        put_row(&mut frame, row);
+        last = Some((id, key));
+    }
+    last.map(|(id, key)| ((id.clone(), Bytes::copy_from_slice(key)), frame))
+}
+
 /// The beginning of a frame. [`RunningSnapshot::end_frame`] fills in its length.
 fn begin_frame(kind: u8) -> Vec<u8> {
     vec![0, 0, 0, 0, kind]
@@ -312,6 +374,8 @@ pub struct Restore {
     /// Each row goes to its place at once, while its frame is in the cache.
     table: Table,
     changes: Vec<Recorded>,
+    held_rows: Vec<(HoldId, Box<[u8]>, PackedRow)>,
+    held: HeldRanges,
     horizons: Option<Horizons>,
     /// Number of rows and digest, from the last frame.
     end: Option<(u64, u64)>,
@@ -390,6 +454,7 @@ impl Restore {
             if self.is_check {
                 self.dropped.add(&std::mem::take(&mut self.table));
                 self.changes.clear();
+                self.held_rows.clear();
             }
         }
         Ok(taken)
@@ -429,7 +494,9 @@ impl Restore {
                 // This replica knows no changes from before the snapshot.
                 (None, None) => (all_from(extra.last_change), Vec::new()),
             };
-            table.set_history(Some(History::restored(extra.last_change, horizons, changes)));
+            let mut history = History::restored(extra.last_change, horizons, changes);
+            history.held = self.held;
+            table.set_history(Some(history));
         }
         let state = State { bounds, table, sessions, applied, last_version, extra, records };
 
@@ -461,22 +528,30 @@ impl Restore {
         self.take_body(&mut reader).map_err(|error| self.fail(error.to_string()))
     }
 
-    fn take_body(&mut self, reader: &mut Reader<'_>) -> Result<(), DecodeError> {
-        let kind = reader.u8()?;
+    /// Whether a frame of this kind can come next.
+    fn may_follow(&self, kind: u8) -> bool {
         let has_format = |format| self.header.as_ref().is_some_and(|header| header.format >= format);
-        let in_order = match (self.kind, kind) {
+        match (self.kind, kind) {
             (before, HEADER) => before == 0,
             (before, EXTRA) => before == HEADER && has_format(SNAPSHOT_FORMAT_EXTRA),
             (before, RECORD) => matches!(before, HEADER | EXTRA | RECORD) && has_format(SNAPSHOT_FORMAT_RECORDS),
             (before, SESSIONS) => matches!(before, HEADER | EXTRA | RECORD | SESSIONS),
             (before, ROWS) => matches!(before, HEADER | EXTRA | RECORD | SESSIONS | ROWS),
-            (before, CHANGES | HORIZONS) => {
-                !matches!(before, 0 | HORIZONS | END) && has_format(SNAPSHOT_FORMAT_CHANGES)
+            (before, CHANGES) => {
+                !matches!(before, 0 | HELD_ROWS | HOLDS | HORIZONS | END) && has_format(SNAPSHOT_FORMAT_CHANGES)
             }
+            (before, HELD_ROWS | HOLDS) => {
+                !matches!(before, 0 | HOLDS | HORIZONS | END) && has_format(SNAPSHOT_FORMAT_HELD)
+            }
+            (before, HORIZONS) => !matches!(before, 0 | HORIZONS | END) && has_format(SNAPSHOT_FORMAT_CHANGES),
             (before, END) => before != 0 && before != END,
             _ => false,
-        };
-        if !in_order {
+        }
+    }
+
+    fn take_body(&mut self, reader: &mut Reader<'_>) -> Result<(), DecodeError> {
+        let kind = reader.u8()?;
+        if !self.may_follow(kind) {
             return reader.fail("a frame of an unknown kind or out of place");
         }
         self.kind = kind;
@@ -496,6 +571,22 @@ impl Restore {
                     if header.bounds.holds(&change.1) {
                         self.changes.push(change);
                     }
+                }
+            }
+            (HELD_ROWS, Some(header)) => {
+                while reader.left() > 0 {
+                    let id = HoldId::decode(reader)?;
+                    let key = reader.bytes()?;
+                    let row = read_row(reader, key)?;
+                    if header.bounds.holds(key) {
+                        self.held_rows.push((id, key.into(), row));
+                    }
+                }
+            }
+            (HOLDS, Some(header)) => {
+                self.held = HeldRanges::decode(reader, header.bounds.span())?;
+                for (id, key, row) in std::mem::take(&mut self.held_rows) {
+                    self.held.restore_row(&id, &key, row);
                 }
             }
             (HORIZONS, _) => {
@@ -527,7 +618,7 @@ impl Header {
             return reader.fail("this is not a snapshot of a partition");
         }
         let format = reader.u8()?;
-        if !(1..=SNAPSHOT_FORMAT_ITEMS).contains(&format) {
+        if !(1..=SNAPSHOT_FORMAT_HELD).contains(&format) {
             return reader.fail("a snapshot of an unknown format");
         }
         if reader.u8()? != 0 {

@@ -396,7 +396,15 @@ impl Node {
     /// Notes a version that a client has seen. Its later writes get higher versions: by their stamps, or by
     /// [`Self::seen_ahead`].
     pub fn see(&self, version: Version) {
-        self.time.hlc.see(version, self.now_ms());
+        if version > self.time.hlc.seen() {
+            self.time.hlc.see(version, self.now_ms());
+        }
+    }
+
+    /// The highest version that a client of this node has seen, for the leaders to which it passes writes on.
+    #[must_use]
+    pub fn seen(&self) -> Version {
+        self.time.hlc.seen()
     }
 
     /// A time that must be closed before the next write of a client, because a client has seen it and the clock has not.

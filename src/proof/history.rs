@@ -159,8 +159,6 @@ pub struct Served {
 pub enum Moment {
     /// The answer is that of a transaction without writes.
     One,
-    /// A scan with a snapshot. It has all writes up to one version. Wrong clocks can give a later write a lower version than an earlier one.
-    AtTime,
     /// The answer promises nothing across its partitions or pages.
     Several,
 }

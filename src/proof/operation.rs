@@ -300,8 +300,10 @@ pub(crate) fn served_all(parts: impl IntoIterator<Item = Served>) -> Option<Serv
 /// How the answer to a strong read of many rows relates to real time. `pages` is its number of answers.
 ///
 /// One answer must be one moment, whatever it says of itself. Only a degraded one, which the caller has allowed, need not.
-pub(crate) fn moment_of(reads: &[v1::ReadInfo], pages: usize) -> Moment {
-    if pages == 1 && !reads.iter().any(|read| read.degraded) { Moment::One } else { Moment::Several }
+/// With `has_old_nodes`, neither need one that only a node of release 0.8 gives: it is torn, or was read at a time.
+pub(crate) fn moment_of(reads: &[v1::ReadInfo], pages: usize, has_old_nodes: bool) -> Moment {
+    let is_excused = |read: &v1::ReadInfo| read.degraded || has_old_nodes && (!read.one_moment || read.moment != 0);
+    if pages == 1 && !reads.iter().any(is_excused) { Moment::One } else { Moment::Several }
 }
 
 /// Sums up the states of the replicas that have answered one scan or query. `None` if a reply does not name its state.

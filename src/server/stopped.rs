@@ -118,7 +118,7 @@ impl StoppedRows {
         };
         Ok(match op {
             Op::OpenSession(_) => Answer::OpenSession(v1::OpenSessionReply { opened: self.at, ..Default::default() }),
-            Op::Snapshot(_) => Answer::Snapshot(v1::SnapshotReply { at: self.at }),
+            Op::Snapshot(_) => Answer::Snapshot(v1::SnapshotReply { at: self.at, one_moment: true }),
             Op::Count(_) => Answer::Count(v1::CountReply { count: store()?.rows(), ..Default::default() }),
             Op::Scan(scan) => Answer::Scan(page(store()?, scan)?),
             _ => return Err(Error::new(ErrorKind::Internal, "a data directory answers only the requests of a backup")),

@@ -23,7 +23,7 @@ use meridian_base::{
     plant::{Bug, planted},
 };
 use meridian_client::{
-    router::{Awaited, Caller, Outgoing, Question, Reach, reminder::with_timer},
+    router::{Awaited, Caller, Outgoing, Question, Reach, newest_version, reminder::with_timer},
     routing::Routing,
 };
 use meridian_node::{Node, SMALL_RESPONSE_BYTES};
@@ -50,18 +50,23 @@ struct TraceHeaders {
     tracestate: String,
 }
 
-/// The step of a pause, which follows a verify in the same way.
+/// What follows a verify or a write in the same way.
 #[derive(Clone, PartialEq, prost::Message)]
-struct PauseTrailer {
+struct Trailer {
     #[prost(oneof = "op::PauseStep", tags = "1002, 1003")]
     step: Option<op::PauseStep>,
+    /// As `PipelineRequest.seen`.
+    #[prost(fixed64, tag = "1004")]
+    seen: u64,
 }
 
 /// Decodes a single request that another node has passed on.
-pub(super) fn decode_request(body: Bytes) -> Result<op::Request, prost::DecodeError> {
+pub(super) fn decode_request(node: &Node, body: Bytes) -> Result<op::Request, prost::DecodeError> {
     let mut request = op::Request::decode(body.clone())?;
-    if let Some(Op::Verify(verify)) = &mut request.op {
-        verify.pause = PauseTrailer::decode(body)?.step.map(Box::new);
+    match &mut request.op {
+        Some(Op::Verify(verify)) => verify.pause = Trailer::decode(body)?.step.map(Box::new),
+        Some(op) if op.is_write() => node.see(Trailer::decode(body)?.seen),
+        _ => {}
     }
     Ok(request)
 }
@@ -211,7 +216,9 @@ impl Forwarder {
     async fn send_alone(&self, to: NodeId, mut request: op::Request, deadline: Instant) -> Result<op::Reply, Error> {
         let node = &self.executor.node;
         if to == node.id() {
-            return Ok(reply_of(0, self.executor.execute(request, deadline).await));
+            let reply = reply_of(0, self.executor.execute(request, deadline).await);
+            note_versions(node, [&reply]);
+            return Ok(reply);
         }
 
         let answers = node.response_budget();
@@ -233,7 +240,7 @@ impl Forwarder {
         reserved.set(expected_bytes);
         let mut body = self.forward(to, &request, deadline).await?;
         if body.len() as u64 <= 2 * expected_bytes {
-            return decode_reply(to, count_frame(node, body), is_write);
+            return decode_reply(to, count_frame(node, body), is_write).inspect(|reply| note_versions(node, [reply]));
         }
         drop(reserved);
 
@@ -246,7 +253,7 @@ impl Forwarder {
             watch.page_bytes = SMALL_RESPONSE_BYTES as u32;
             body = Box::pin(self.forward(to, &request, deadline)).await?;
         }
-        decode_reply(to, count_answer(node, body, is_write)?, is_write)
+        decode_reply(to, count_answer(node, body, is_write)?, is_write).inspect(|reply| note_versions(node, [reply]))
     }
 
     /// Sends a request to another node. Returns the encoded reply.
@@ -257,7 +264,9 @@ impl Forwarder {
             body.extend(TraceHeaders { traceparent, tracestate }.encode_to_vec());
         }
         if let Some(Op::Verify(op::Verify { pause: Some(step), .. })) = &request.op {
-            body.extend(PauseTrailer { step: Some(**step) }.encode_to_vec());
+            body.extend(Trailer { step: Some(**step), seen: 0 }.encode_to_vec());
+        } else if executor::is_write(request.op.as_ref()) {
+            body.extend(Trailer { step: None, seen: self.executor.node.seen() }.encode_to_vec());
         }
         let body = Bytes::from(body);
         let answer = self.executor.node.endpoint().call(to, Kind::ClientRequest, body, patience).await;
@@ -317,6 +326,7 @@ pub fn waits_alike(one: &op::Request, other: &op::Request) -> bool {
 async fn execute(executor: &Executor, Bundle { mut requests, mut callers, deadline, .. }: RowBundle) {
     loop {
         let answers = callers.remind_during(pin!(executor.execute_alike(&mut requests, deadline))).await;
+        note_answers(&executor.node, answers.iter().flatten());
         for answer in answers {
             callers.answer(Ok(reply_of(0, answer)));
         }
@@ -341,6 +351,7 @@ async fn pass_on(node: &Node, to: NodeId, Bundle { mut requests, mut callers, de
         match replies {
             Ok(replies) => {
                 requests.drain(..replies.len());
+                note_versions(node, &replies);
                 replies.into_iter().for_each(|reply| callers.answer(Ok(reply)));
             }
             Err(error) => return callers.fail(&error),
@@ -366,6 +377,9 @@ async fn call_with_all(
         );
     }
     let is_write = executor::is_write(requests[0].op.as_ref());
+    if is_write {
+        batch::put_seen(&mut body, node.seen());
+    }
     let answer = node.endpoint().call(to, Kind::ClientRequests, body.into(), patience).await;
     let body = count_answer(node, answer.map_err(|error| unanswered(to, error, is_write))?, is_write)?;
     let replies = batch::Replies::of_pieces(vec![body]).parts().map(|part| plain::read_reply(part?));
@@ -374,6 +388,21 @@ async fn call_with_all(
         Ok(replies) => Err(unreadable(to, format!("it has {} replies", replies.len()), is_write)),
         Err(error) => Err(unreadable(to, error, is_write)),
     }
+}
+
+/// Notes the versions of writes that this node has passed on, so that the next ones get higher versions at any leader. A client of
+/// plain gRPC cannot say what it has seen.
+fn note_answers<'a>(node: &Node, answers: impl Iterator<Item = &'a Answer>) {
+    let is_of_write = |answer: &&Answer| {
+        matches!(answer, Answer::Write(_) | Answer::Batch(_) | Answer::Transact(_) | Answer::DeleteRange(_))
+    };
+    if let Some(newest) = answers.filter(is_of_write).map(newest_version).max() {
+        node.see(newest);
+    }
+}
+
+fn note_versions<'a>(node: &Node, replies: impl IntoIterator<Item = &'a op::Reply>) {
+    note_answers(node, replies.into_iter().filter_map(|reply| reply.result.as_ref()));
 }
 
 /// Counts the answer of another node as memory in use. Refuses a large one to a read if there is no room.

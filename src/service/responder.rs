@@ -328,10 +328,17 @@ impl Responder {
         mut scan: v1::ScanRequest,
         page_deadline: Duration,
     ) -> impl Stream<Item = Result<v1::ScanReply, Error>> + Send + use<> {
+        // Otherwise the stream is one piece of a loop in a library.
+        let is_whole = scan.iterator == 0 && scan.moment == 0 && !scan.hands_over;
         scan.hands_over = scan.hands_over && handover::may_help(self.node(), &scan.keyspace);
         let handing_over = scan.hands_over.then(|| Arc::clone(self.node()));
 
-        let pages = Box::pin(self.0.router.scan_pages(scan, page_deadline));
+        let router = &self.0.router;
+        let pages = if is_whole {
+            router.iterate(scan, page_deadline).boxed()
+        } else {
+            router.scan_pages(scan, page_deadline).boxed()
+        };
         stream::unfold(Some((pages, Span::current(), handing_over)), |open| async move {
             let (mut pages, client, handing_over) = open?;
             let (received, began) = (Received { method: "Scan", rules: AnswerRules::of(None, false) }, Instant::now());
@@ -413,7 +420,7 @@ impl Service for ForwardedRequests {
     fn handle(&self, from: NodeId, body: Bytes, reply: Reply) {
         let Some(responder) = self.0.upgrade() else { return };
         let span = forwarding::span_of(&body);
-        match forwarding::decode_request(body) {
+        match forwarding::decode_request(responder.node(), body) {
             Ok(request) if is_answered_here(&request) => {
                 env::spawn(async move {
                     let answer = span.run(responder.reply(request)).await.encode_to_vec();
@@ -432,7 +439,9 @@ struct ForwardedBundles(WeakResponder);
 impl Service for ForwardedBundles {
     fn handle(&self, from: NodeId, body: Bytes, reply: Reply) {
         let Some(responder) = self.0.upgrade() else { return };
-        let requests = Requests::of_pieces(vec![body]).parts().take(BUNDLE_MAX).map(|part| plain::read_request(part?));
+        let message = Requests::of_pieces(vec![body]);
+        responder.node().see(message.seen());
+        let requests = message.parts().take(BUNDLE_MAX).map(|part| plain::read_request(part?));
         let is_bundle = |requests: &Vec<op::Request>| {
             requests.first().is_some_and(|first| {
                 let fits = |request: &op::Request| {

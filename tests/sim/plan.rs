@@ -255,6 +255,7 @@ impl Plan {
         faults.extend(crate::scenarios::disconnects::resets(seed, &workloads, chaos_ms));
         faults.extend(crate::faults::parts::faults(seed, nodes, chaos_ms));
         faults.extend(crate::scenarios::starts::faults(seed, nodes, chaos_ms));
+        faults.extend(crate::faults::moments::faults(seed, &workloads, chaos_ms));
         faults.retain(|_| !crate::faults::absences::is_alone(seed));
         faults.extend(crate::faults::absences::faults(seed, nodes, &workloads));
         faults.sort_by_key(|planned| planned.at_ms);

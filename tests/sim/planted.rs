@@ -13,6 +13,7 @@ use crate::{
     dense::{self, Subject},
     faults::{
         Fault, Target, Way,
+        absences::Updates,
         lasting::Lasting,
         slow::{Slowness, Spell},
         timings::Timing,
@@ -104,8 +105,7 @@ fn provocation(bug: Bug) -> Provocation {
         Bug::LateAnswerEndsSession => new(2, &[Register], &[], thin_links, &["slow: bytes", "slow: call"]),
         Bug::SuccessorByOneFault => new(5, &[Register], &[], full_and_drained, &["terms-keep-rising"]),
         Bug::HistoryDroppedEarly => new(5, &[Watch], &[], nothing, &["lost-event"]),
-        Bug::TimeNotClosed => new(80, &[Workload::History], &[], slow_links, &["wrong-snapshot"]),
-        Bug::SnapshotOpenedEarly => new(10, &[Workload::History], &[], nothing, &["stale-snapshot"]),
+        Bug::TimeNotClosed => new(20, &[Workload::History], &[], lagging_node, &["wrong-snapshot"]),
         Bug::DifferenceWithoutRemovals | Bug::BackupOfTwoTimes => {
             new(5, &[Workload::History], &[], nothing, &["wrong-backup"])
         }
@@ -246,6 +246,8 @@ fn provocation(bug: Bug) -> Provocation {
         Bug::BrokenPauseBelieved => {
             new(20, &[Transfers], CUTS, nothing, &["broken-sum", "wrong-count", "not-linearizable"])
         }
+        Bug::TimeTakenForMoment => new(10, &[Workload::History], &[], one_slow_partition, &["reversed-"]),
+        Bug::PagesOfSeveralMoments => new(5, &[Transfers], &[], nothing, &["broken-sum", "not-linearizable"]),
         Bug::MomentOfEarliestPart => new(20, &[Transfers], &[], quiet_partitions, &["not-linearizable"]),
         Bug::BatchHalfApplied => new(5, &[Bank], &[], nothing, &["broken-sum"]),
         Bug::FullBatchLosesEntry => new(5, &[Register, Counter], DEATHS, no_snapshots, APART),
@@ -371,6 +373,25 @@ fn slow_disks(plan: &mut Plan) {
 /// Messages take long.
 fn slow_links(plan: &mut Plan) {
     plan.links = Links { delay_min_us: 5_000, delay_max_us: 40_000, loss: 0.0, duplicate: 0.0, reorder: 0.0 };
+}
+
+/// One node gets no log entries for a while, again and again.
+fn lagging_node(plan: &mut Plan) {
+    let withhold = |number: u64| {
+        let fault = Fault::Withhold { target: Target::Node(1 + number % NODES), what: Updates::Logs };
+        Planned { at_ms: 500 + 1_000 * number, for_ms: 700, seed: number, fault }
+    };
+    plan.faults = (0..FAULTS as u64).map(withhold).collect();
+}
+
+/// The writes of one of two partitions get their versions long before they commit.
+fn one_slow_partition(plan: &mut Plan) {
+    plan.replicas = 1;
+    for work in &mut plan.workloads {
+        *work = Work { hashed: false, partitions: 2, clients: 16, keys: 8, pause_ms: (1, 20), ..work.clone() };
+    }
+    let fault = Fault::SlowDisk { target: Target::Leader { work: 0, partition: 0 }, sync_ms: 100 };
+    plan.faults = vec![Planned { at_ms: 500, for_ms: CHAOS_MS - 1_000, seed: 0, fault }];
 }
 
 /// Each transfer leaves most partitions alone, so their times differ.

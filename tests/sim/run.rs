@@ -149,6 +149,7 @@ fn settings(plan: &Plan, keep_trace: bool) -> Settings {
         servers: plan.servers,
         budgets: room::budgets(plan),
         keep_trace,
+        feature_level: meridian_base::feature::Level::LATEST,
     }
 }
 

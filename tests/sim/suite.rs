@@ -79,6 +79,7 @@ pub(crate) fn trials() -> Vec<Trial> {
         leases::SCENARIOS,
         missed_changes::SCENARIOS,
         moments::SCENARIOS,
+        moments::long_scans::SCENARIOS,
         recoveries::SCENARIOS,
         recoveries::halves::SCENARIOS,
         replica_counts::SCENARIOS,

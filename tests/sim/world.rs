@@ -83,6 +83,7 @@ pub(crate) struct Settings {
     /// Whether each node runs the real server, through which clients reach it.
     pub(crate) servers: bool,
     pub(crate) budgets: Budgets,
+    pub(crate) feature_level: Level,
     pub(crate) keep_trace: bool,
 }
 
@@ -104,6 +105,7 @@ impl Default for Settings {
             zones: 0,
             servers: false,
             budgets: Budgets::default(),
+            feature_level: Level::LATEST,
             keep_trace: false,
         }
     }
@@ -383,9 +385,9 @@ impl World {
         let process = self.process(1, Some(founder));
         let deadline = Instant::now() + PATIENCE;
         let replicas = self.0.settings.replicas;
-        let founded = self.on(1, async move {
-            node.found(CLUSTER.to_owned(), process, replicas, Level::LATEST, false, deadline).await
-        });
+        let level = self.0.settings.feature_level;
+        let founded =
+            self.on(1, async move { node.found(CLUSTER.to_owned(), process, replicas, level, false, deadline).await });
         founded.await.unwrap();
     }
 

@@ -129,6 +129,64 @@ func (OnPartitionFailure) EnumDescriptor() ([]byte, []int) {
 	return file_meridian_v1_kv_proto_rawDescGZIP(), []int{1}
 }
 
+// What to do with the hold of a scan. A hold ends with the last page, or five minutes after its last renewal.
+type HoldAction int32
+
+const (
+	// Nothing: read a page.
+	HoldAction_HOLD_ACTION_UNSPECIFIED HoldAction = 0
+	// Keep the rows behind `page_token` for five more minutes. Send this once a minute.
+	HoldAction_HOLD_ACTION_RENEW HoldAction = 1
+	// End the hold, because no further page will be read.
+	HoldAction_HOLD_ACTION_RELEASE HoldAction = 2
+	// Choose a moment for the range, hold it for `iterator`, and return it as `ReadInfo.moment`. There is no such answer if the
+	// options promise no moment.
+	HoldAction_HOLD_ACTION_OPEN HoldAction = 3
+)
+
+// Enum value maps for HoldAction.
+var (
+	HoldAction_name = map[int32]string{
+		0: "HOLD_ACTION_UNSPECIFIED",
+		1: "HOLD_ACTION_RENEW",
+		2: "HOLD_ACTION_RELEASE",
+		3: "HOLD_ACTION_OPEN",
+	}
+	HoldAction_value = map[string]int32{
+		"HOLD_ACTION_UNSPECIFIED": 0,
+		"HOLD_ACTION_RENEW":       1,
+		"HOLD_ACTION_RELEASE":     2,
+		"HOLD_ACTION_OPEN":        3,
+	}
+)
+
+func (x HoldAction) Enum() *HoldAction {
+	p := new(HoldAction)
+	*p = x
+	return p
+}
+
+func (x HoldAction) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (HoldAction) Descriptor() protoreflect.EnumDescriptor {
+	return file_meridian_v1_kv_proto_enumTypes[2].Descriptor()
+}
+
+func (HoldAction) Type() protoreflect.EnumType {
+	return &file_meridian_v1_kv_proto_enumTypes[2]
+}
+
+func (x HoldAction) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use HoldAction.Descriptor instead.
+func (HoldAction) EnumDescriptor() ([]byte, []int) {
+	return file_meridian_v1_kv_proto_rawDescGZIP(), []int{2}
+}
+
 // Identifies a write, so that the write can be repeated safely after an error with the outcome UNKNOWN. Writes with the
 // same `client_id` and `sequence` are applied once, however often they are sent.
 type WriteSession struct {
@@ -471,7 +529,9 @@ type BatchGetRequest struct {
 	AnswerBytesMax uint64 `protobuf:"varint,5,opt,name=answer_bytes_max,json=answerBytesMax,proto3" json:"answer_bytes_max,omitempty"`
 	// For nodes and the client library: checks these rows and ranges instead of reading any. `keys` is empty then, and the
 	// answer is `BatchGetReply.verified`. Programs call `Kv.Transact` without writes.
-	Verify        *TransactRequest `protobuf:"bytes,6,opt,name=verify,proto3" json:"verify,omitempty"`
+	Verify *TransactRequest `protobuf:"bytes,6,opt,name=verify,proto3" json:"verify,omitempty"`
+	// For rows that need several answers: the moment of all, from a scan of their range with HOLD_ACTION_OPEN. 0: the present.
+	Moment        uint64 `protobuf:"fixed64,7,opt,name=moment,proto3" json:"moment,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -546,6 +606,13 @@ func (x *BatchGetRequest) GetVerify() *TransactRequest {
 		return x.Verify
 	}
 	return nil
+}
+
+func (x *BatchGetRequest) GetMoment() uint64 {
+	if x != nil {
+		return x.Moment
+	}
+	return 0
 }
 
 // Many rows.
@@ -2187,8 +2254,8 @@ func (x *DeleteRangeReply) GetCovered() *Covered {
 
 // Reads the rows of a range, page by page.
 //
-// At LINEARIZABLE and LEASE, each page shows one moment, unless it has SKIP or `with_checks`. With `ReadOptions.snapshot`, all
-// pages show the same one.
+// At LINEARIZABLE and LEASE, each page shows one moment, unless it has SKIP or `with_checks`. With `iterator` or
+// `ReadOptions.snapshot`, all pages show the same one.
 type ScanRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Name of the keyspace. Empty: `default`.
@@ -2243,7 +2310,15 @@ type ScanRequest struct {
 	Delimiter []byte `protobuf:"bytes,17,opt,name=delimiter,proto3" json:"delimiter,omitempty"`
 	// For `ScanStream` in an ordered keyspace: end the stream after a page that a partition without a replica on this node has
 	// filled. That page has a `next_page_token`, with which the client continues at a node that has the rows.
-	HandsOver     bool `protobuf:"varint,18,opt,name=hands_over,json=handsOver,proto3" json:"hands_over,omitempty"`
+	HandsOver bool `protobuf:"varint,18,opt,name=hands_over,json=handsOver,proto3" json:"hands_over,omitempty"`
+	// A random number, the same for all pages of one loop over the rows. If each page would show one moment, then all show the
+	// same one. Send the `ReadInfo.moment` of the first page as `moment` with the later ones. The page tokens do not have that
+	// moment, so they continue the scan at any later time. 0: each page is a read of its own.
+	Iterator uint64 `protobuf:"fixed64,19,opt,name=iterator,proto3" json:"iterator,omitempty"`
+	// The time of the later pages of an `iterator`. 0: choose one, if the rows need several pages.
+	Moment uint64 `protobuf:"fixed64,20,opt,name=moment,proto3" json:"moment,omitempty"`
+	// Reads no rows, and changes the hold by which partitions keep the rows of the `moment`, or those of a snapshot in `page_token`.
+	Hold          HoldAction `protobuf:"varint,21,opt,name=hold,proto3,enum=meridian.v1.HoldAction" json:"hold,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2402,6 +2477,27 @@ func (x *ScanRequest) GetHandsOver() bool {
 		return x.HandsOver
 	}
 	return false
+}
+
+func (x *ScanRequest) GetIterator() uint64 {
+	if x != nil {
+		return x.Iterator
+	}
+	return 0
+}
+
+func (x *ScanRequest) GetMoment() uint64 {
+	if x != nil {
+		return x.Moment
+	}
+	return 0
+}
+
+func (x *ScanRequest) GetHold() HoldAction {
+	if x != nil {
+		return x.Hold
+	}
+	return HoldAction_HOLD_ACTION_UNSPECIFIED
 }
 
 // The rows of a page, as one message that is sent as bytes.
@@ -3011,7 +3107,9 @@ type ChangesQuery struct {
 	WaitMs uint32 `protobuf:"varint,4,opt,name=wait_ms,json=waitMs,proto3" json:"wait_ms,omitempty"`
 	// Also answer without changes, as soon as they are final up to this version. If the partition has not reached it, its
 	// leader writes it to the log. 0: wait only for changes.
-	Until         uint64 `protobuf:"fixed64,5,opt,name=until,proto3" json:"until,omitempty"`
+	Until uint64 `protobuf:"fixed64,5,opt,name=until,proto3" json:"until,omitempty"`
+	// Set if a scan asks, and no watcher. The partition then keeps its changes only for that scan.
+	Hold          *ScanHold `protobuf:"bytes,6,opt,name=hold,proto3" json:"hold,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3081,6 +3179,86 @@ func (x *ChangesQuery) GetUntil() uint64 {
 	return 0
 }
 
+func (x *ChangesQuery) GetHold() *ScanHold {
+	if x != nil {
+		return x.Hold
+	}
+	return nil
+}
+
+// A scan that needs the rows of a partition as they are at its moment.
+type ScanHold struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// A random number of the scan, at least 2.
+	Owner uint64 `protobuf:"fixed64,1,opt,name=owner,proto3" json:"owner,omitempty"`
+	// Its moment. 0: not chosen yet.
+	At uint64 `protobuf:"fixed64,2,opt,name=at,proto3" json:"at,omitempty"`
+	// Whether it begins at the highest key.
+	Descending bool `protobuf:"varint,3,opt,name=descending,proto3" json:"descending,omitempty"`
+	// Ends the hold. Otherwise it is begun or renewed.
+	Release       bool `protobuf:"varint,4,opt,name=release,proto3" json:"release,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ScanHold) Reset() {
+	*x = ScanHold{}
+	mi := &file_meridian_v1_kv_proto_msgTypes[33]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ScanHold) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ScanHold) ProtoMessage() {}
+
+func (x *ScanHold) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_kv_proto_msgTypes[33]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ScanHold.ProtoReflect.Descriptor instead.
+func (*ScanHold) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_kv_proto_rawDescGZIP(), []int{33}
+}
+
+func (x *ScanHold) GetOwner() uint64 {
+	if x != nil {
+		return x.Owner
+	}
+	return 0
+}
+
+func (x *ScanHold) GetAt() uint64 {
+	if x != nil {
+		return x.At
+	}
+	return 0
+}
+
+func (x *ScanHold) GetDescending() bool {
+	if x != nil {
+		return x.Descending
+	}
+	return false
+}
+
+func (x *ScanHold) GetRelease() bool {
+	if x != nil {
+		return x.Release
+	}
+	return false
+}
+
 // Up to where the changes of a partition were returned.
 type ChangesPosition struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -3094,7 +3272,7 @@ type ChangesPosition struct {
 
 func (x *ChangesPosition) Reset() {
 	*x = ChangesPosition{}
-	mi := &file_meridian_v1_kv_proto_msgTypes[33]
+	mi := &file_meridian_v1_kv_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3106,7 +3284,7 @@ func (x *ChangesPosition) String() string {
 func (*ChangesPosition) ProtoMessage() {}
 
 func (x *ChangesPosition) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_kv_proto_msgTypes[33]
+	mi := &file_meridian_v1_kv_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3119,7 +3297,7 @@ func (x *ChangesPosition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangesPosition.ProtoReflect.Descriptor instead.
 func (*ChangesPosition) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_kv_proto_rawDescGZIP(), []int{33}
+	return file_meridian_v1_kv_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *ChangesPosition) GetVersion() uint64 {
@@ -3153,7 +3331,7 @@ type Changes struct {
 
 func (x *Changes) Reset() {
 	*x = Changes{}
-	mi := &file_meridian_v1_kv_proto_msgTypes[34]
+	mi := &file_meridian_v1_kv_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3165,7 +3343,7 @@ func (x *Changes) String() string {
 func (*Changes) ProtoMessage() {}
 
 func (x *Changes) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_kv_proto_msgTypes[34]
+	mi := &file_meridian_v1_kv_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3178,7 +3356,7 @@ func (x *Changes) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Changes.ProtoReflect.Descriptor instead.
 func (*Changes) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_kv_proto_rawDescGZIP(), []int{34}
+	return file_meridian_v1_kv_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *Changes) GetChanges() []*RowChange {
@@ -3226,7 +3404,7 @@ type CountRequest struct {
 
 func (x *CountRequest) Reset() {
 	*x = CountRequest{}
-	mi := &file_meridian_v1_kv_proto_msgTypes[35]
+	mi := &file_meridian_v1_kv_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3238,7 +3416,7 @@ func (x *CountRequest) String() string {
 func (*CountRequest) ProtoMessage() {}
 
 func (x *CountRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_kv_proto_msgTypes[35]
+	mi := &file_meridian_v1_kv_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3251,7 +3429,7 @@ func (x *CountRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CountRequest.ProtoReflect.Descriptor instead.
 func (*CountRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_kv_proto_rawDescGZIP(), []int{35}
+	return file_meridian_v1_kv_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *CountRequest) GetKeyspace() string {
@@ -3297,7 +3475,7 @@ type CountReply struct {
 
 func (x *CountReply) Reset() {
 	*x = CountReply{}
-	mi := &file_meridian_v1_kv_proto_msgTypes[36]
+	mi := &file_meridian_v1_kv_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3309,7 +3487,7 @@ func (x *CountReply) String() string {
 func (*CountReply) ProtoMessage() {}
 
 func (x *CountReply) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_kv_proto_msgTypes[36]
+	mi := &file_meridian_v1_kv_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3322,7 +3500,7 @@ func (x *CountReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CountReply.ProtoReflect.Descriptor instead.
 func (*CountReply) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_kv_proto_rawDescGZIP(), []int{36}
+	return file_meridian_v1_kv_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *CountReply) GetCount() uint64 {
@@ -3350,14 +3528,21 @@ func (x *CountReply) GetCovered() *Covered {
 type SnapshotRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Names of the keyspaces, at least one. The user needs the right to read all their rows.
-	Keyspaces     []string `protobuf:"bytes,1,rep,name=keyspaces,proto3" json:"keyspaces,omitempty"`
+	Keyspaces []string `protobuf:"bytes,1,rep,name=keyspaces,proto3" json:"keyspaces,omitempty"`
+	// Only find a time that has every write that was acknowledged before. That pauses no writer. But as with any named time, the
+	// rows may have a write and lack an earlier one of another partition.
+	AnyTime bool `protobuf:"varint,2,opt,name=any_time,json=anyTime,proto3" json:"any_time,omitempty"`
+	// For backups: positions whose partitions are not asked, and which must not be read at the time.
+	LeftOut []*LeftOut `protobuf:"bytes,3,rep,name=left_out,json=leftOut,proto3" json:"left_out,omitempty"`
+	// For backups: the time is at least this version. As for a read, it must not lie in the future.
+	NotBefore     uint64 `protobuf:"fixed64,4,opt,name=not_before,json=notBefore,proto3" json:"not_before,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *SnapshotRequest) Reset() {
 	*x = SnapshotRequest{}
-	mi := &file_meridian_v1_kv_proto_msgTypes[37]
+	mi := &file_meridian_v1_kv_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3369,7 +3554,7 @@ func (x *SnapshotRequest) String() string {
 func (*SnapshotRequest) ProtoMessage() {}
 
 func (x *SnapshotRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_kv_proto_msgTypes[37]
+	mi := &file_meridian_v1_kv_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3382,7 +3567,7 @@ func (x *SnapshotRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotRequest.ProtoReflect.Descriptor instead.
 func (*SnapshotRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_kv_proto_rawDescGZIP(), []int{37}
+	return file_meridian_v1_kv_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *SnapshotRequest) GetKeyspaces() []string {
@@ -3392,18 +3577,105 @@ func (x *SnapshotRequest) GetKeyspaces() []string {
 	return nil
 }
 
+func (x *SnapshotRequest) GetAnyTime() bool {
+	if x != nil {
+		return x.AnyTime
+	}
+	return false
+}
+
+func (x *SnapshotRequest) GetLeftOut() []*LeftOut {
+	if x != nil {
+		return x.LeftOut
+	}
+	return nil
+}
+
+func (x *SnapshotRequest) GetNotBefore() uint64 {
+	if x != nil {
+		return x.NotBefore
+	}
+	return 0
+}
+
+// Positions of a keyspace that a snapshot leaves out.
+type LeftOut struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Id of the keyspace.
+	Keyspace uint64 `protobuf:"varint,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
+	// The first position.
+	Start []byte `protobuf:"bytes,2,opt,name=start,proto3" json:"start,omitempty"`
+	// The first position behind them. Left out: none.
+	End           []byte `protobuf:"bytes,3,opt,name=end,proto3,oneof" json:"end,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *LeftOut) Reset() {
+	*x = LeftOut{}
+	mi := &file_meridian_v1_kv_proto_msgTypes[39]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *LeftOut) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*LeftOut) ProtoMessage() {}
+
+func (x *LeftOut) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_kv_proto_msgTypes[39]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use LeftOut.ProtoReflect.Descriptor instead.
+func (*LeftOut) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_kv_proto_rawDescGZIP(), []int{39}
+}
+
+func (x *LeftOut) GetKeyspace() uint64 {
+	if x != nil {
+		return x.Keyspace
+	}
+	return 0
+}
+
+func (x *LeftOut) GetStart() []byte {
+	if x != nil {
+		return x.Start
+	}
+	return nil
+}
+
+func (x *LeftOut) GetEnd() []byte {
+	if x != nil {
+		return x.End
+	}
+	return nil
+}
+
 // A snapshot.
 type SnapshotReply struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Its time, for `ReadOptions.at`.
-	At            uint64 `protobuf:"fixed64,1,opt,name=at,proto3" json:"at,omitempty"`
+	At uint64 `protobuf:"fixed64,1,opt,name=at,proto3" json:"at,omitempty"`
+	// Whether the rows of that time are a state that the keyspaces had during the call. False with `any_time`.
+	OneMoment     bool `protobuf:"varint,2,opt,name=one_moment,json=oneMoment,proto3" json:"one_moment,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *SnapshotReply) Reset() {
 	*x = SnapshotReply{}
-	mi := &file_meridian_v1_kv_proto_msgTypes[38]
+	mi := &file_meridian_v1_kv_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3415,7 +3687,7 @@ func (x *SnapshotReply) String() string {
 func (*SnapshotReply) ProtoMessage() {}
 
 func (x *SnapshotReply) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_kv_proto_msgTypes[38]
+	mi := &file_meridian_v1_kv_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3428,7 +3700,7 @@ func (x *SnapshotReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SnapshotReply.ProtoReflect.Descriptor instead.
 func (*SnapshotReply) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_kv_proto_rawDescGZIP(), []int{38}
+	return file_meridian_v1_kv_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *SnapshotReply) GetAt() uint64 {
@@ -3436,6 +3708,13 @@ func (x *SnapshotReply) GetAt() uint64 {
 		return x.At
 	}
 	return 0
+}
+
+func (x *SnapshotReply) GetOneMoment() bool {
+	if x != nil {
+		return x.OneMoment
+	}
+	return false
 }
 
 // Opens a write session.
@@ -3447,7 +3726,7 @@ type OpenSessionRequest struct {
 
 func (x *OpenSessionRequest) Reset() {
 	*x = OpenSessionRequest{}
-	mi := &file_meridian_v1_kv_proto_msgTypes[39]
+	mi := &file_meridian_v1_kv_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3459,7 +3738,7 @@ func (x *OpenSessionRequest) String() string {
 func (*OpenSessionRequest) ProtoMessage() {}
 
 func (x *OpenSessionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_kv_proto_msgTypes[39]
+	mi := &file_meridian_v1_kv_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3472,7 +3751,7 @@ func (x *OpenSessionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OpenSessionRequest.ProtoReflect.Descriptor instead.
 func (*OpenSessionRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_kv_proto_rawDescGZIP(), []int{39}
+	return file_meridian_v1_kv_proto_rawDescGZIP(), []int{41}
 }
 
 // A new write session.
@@ -3490,7 +3769,7 @@ type OpenSessionReply struct {
 
 func (x *OpenSessionReply) Reset() {
 	*x = OpenSessionReply{}
-	mi := &file_meridian_v1_kv_proto_msgTypes[40]
+	mi := &file_meridian_v1_kv_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3502,7 +3781,7 @@ func (x *OpenSessionReply) String() string {
 func (*OpenSessionReply) ProtoMessage() {}
 
 func (x *OpenSessionReply) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_kv_proto_msgTypes[40]
+	mi := &file_meridian_v1_kv_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3515,7 +3794,7 @@ func (x *OpenSessionReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OpenSessionReply.ProtoReflect.Descriptor instead.
 func (*OpenSessionReply) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_kv_proto_rawDescGZIP(), []int{40}
+	return file_meridian_v1_kv_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *OpenSessionReply) GetClientId() []byte {
@@ -3554,7 +3833,7 @@ type LeaseRequest struct {
 
 func (x *LeaseRequest) Reset() {
 	*x = LeaseRequest{}
-	mi := &file_meridian_v1_kv_proto_msgTypes[41]
+	mi := &file_meridian_v1_kv_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3566,7 +3845,7 @@ func (x *LeaseRequest) String() string {
 func (*LeaseRequest) ProtoMessage() {}
 
 func (x *LeaseRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_kv_proto_msgTypes[41]
+	mi := &file_meridian_v1_kv_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3579,7 +3858,7 @@ func (x *LeaseRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseRequest.ProtoReflect.Descriptor instead.
 func (*LeaseRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_kv_proto_rawDescGZIP(), []int{41}
+	return file_meridian_v1_kv_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *LeaseRequest) GetId() uint64 {
@@ -3617,7 +3896,7 @@ type LeaseReply struct {
 
 func (x *LeaseReply) Reset() {
 	*x = LeaseReply{}
-	mi := &file_meridian_v1_kv_proto_msgTypes[42]
+	mi := &file_meridian_v1_kv_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3629,7 +3908,7 @@ func (x *LeaseReply) String() string {
 func (*LeaseReply) ProtoMessage() {}
 
 func (x *LeaseReply) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_kv_proto_msgTypes[42]
+	mi := &file_meridian_v1_kv_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3642,7 +3921,7 @@ func (x *LeaseReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseReply.ProtoReflect.Descriptor instead.
 func (*LeaseReply) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_kv_proto_rawDescGZIP(), []int{42}
+	return file_meridian_v1_kv_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *LeaseReply) GetId() uint64 {
@@ -3675,7 +3954,7 @@ type PipelineRequest struct {
 
 func (x *PipelineRequest) Reset() {
 	*x = PipelineRequest{}
-	mi := &file_meridian_v1_kv_proto_msgTypes[43]
+	mi := &file_meridian_v1_kv_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3687,7 +3966,7 @@ func (x *PipelineRequest) String() string {
 func (*PipelineRequest) ProtoMessage() {}
 
 func (x *PipelineRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_kv_proto_msgTypes[43]
+	mi := &file_meridian_v1_kv_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3700,7 +3979,7 @@ func (x *PipelineRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PipelineRequest.ProtoReflect.Descriptor instead.
 func (*PipelineRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_kv_proto_rawDescGZIP(), []int{43}
+	return file_meridian_v1_kv_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *PipelineRequest) GetRequests() []*Request {
@@ -3739,7 +4018,7 @@ type RequestTrace struct {
 
 func (x *RequestTrace) Reset() {
 	*x = RequestTrace{}
-	mi := &file_meridian_v1_kv_proto_msgTypes[44]
+	mi := &file_meridian_v1_kv_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3751,7 +4030,7 @@ func (x *RequestTrace) String() string {
 func (*RequestTrace) ProtoMessage() {}
 
 func (x *RequestTrace) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_kv_proto_msgTypes[44]
+	mi := &file_meridian_v1_kv_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3764,7 +4043,7 @@ func (x *RequestTrace) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RequestTrace.ProtoReflect.Descriptor instead.
 func (*RequestTrace) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_kv_proto_rawDescGZIP(), []int{44}
+	return file_meridian_v1_kv_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *RequestTrace) GetId() uint64 {
@@ -3799,7 +4078,7 @@ type PipelineReply struct {
 
 func (x *PipelineReply) Reset() {
 	*x = PipelineReply{}
-	mi := &file_meridian_v1_kv_proto_msgTypes[45]
+	mi := &file_meridian_v1_kv_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3811,7 +4090,7 @@ func (x *PipelineReply) String() string {
 func (*PipelineReply) ProtoMessage() {}
 
 func (x *PipelineReply) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_kv_proto_msgTypes[45]
+	mi := &file_meridian_v1_kv_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3824,7 +4103,7 @@ func (x *PipelineReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PipelineReply.ProtoReflect.Descriptor instead.
 func (*PipelineReply) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_kv_proto_rawDescGZIP(), []int{45}
+	return file_meridian_v1_kv_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *PipelineReply) GetReplies() []*Reply {
@@ -3868,7 +4147,7 @@ type Request struct {
 
 func (x *Request) Reset() {
 	*x = Request{}
-	mi := &file_meridian_v1_kv_proto_msgTypes[46]
+	mi := &file_meridian_v1_kv_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3880,7 +4159,7 @@ func (x *Request) String() string {
 func (*Request) ProtoMessage() {}
 
 func (x *Request) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_kv_proto_msgTypes[46]
+	mi := &file_meridian_v1_kv_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3893,7 +4172,7 @@ func (x *Request) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Request.ProtoReflect.Descriptor instead.
 func (*Request) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_kv_proto_rawDescGZIP(), []int{46}
+	return file_meridian_v1_kv_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *Request) GetId() uint64 {
@@ -4118,7 +4397,7 @@ type Route struct {
 
 func (x *Route) Reset() {
 	*x = Route{}
-	mi := &file_meridian_v1_kv_proto_msgTypes[47]
+	mi := &file_meridian_v1_kv_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4130,7 +4409,7 @@ func (x *Route) String() string {
 func (*Route) ProtoMessage() {}
 
 func (x *Route) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_kv_proto_msgTypes[47]
+	mi := &file_meridian_v1_kv_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4143,7 +4422,7 @@ func (x *Route) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Route.ProtoReflect.Descriptor instead.
 func (*Route) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_kv_proto_rawDescGZIP(), []int{47}
+	return file_meridian_v1_kv_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *Route) GetPartition() uint64 {
@@ -4173,7 +4452,7 @@ type Tokens struct {
 
 func (x *Tokens) Reset() {
 	*x = Tokens{}
-	mi := &file_meridian_v1_kv_proto_msgTypes[48]
+	mi := &file_meridian_v1_kv_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4185,7 +4464,7 @@ func (x *Tokens) String() string {
 func (*Tokens) ProtoMessage() {}
 
 func (x *Tokens) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_kv_proto_msgTypes[48]
+	mi := &file_meridian_v1_kv_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4198,7 +4477,7 @@ func (x *Tokens) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Tokens.ProtoReflect.Descriptor instead.
 func (*Tokens) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_kv_proto_rawDescGZIP(), []int{48}
+	return file_meridian_v1_kv_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *Tokens) GetFirst() uint64 {
@@ -4240,7 +4519,7 @@ type Reply struct {
 
 func (x *Reply) Reset() {
 	*x = Reply{}
-	mi := &file_meridian_v1_kv_proto_msgTypes[49]
+	mi := &file_meridian_v1_kv_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4252,7 +4531,7 @@ func (x *Reply) String() string {
 func (*Reply) ProtoMessage() {}
 
 func (x *Reply) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_kv_proto_msgTypes[49]
+	mi := &file_meridian_v1_kv_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4265,7 +4544,7 @@ func (x *Reply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Reply.ProtoReflect.Descriptor instead.
 func (*Reply) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_kv_proto_rawDescGZIP(), []int{49}
+	return file_meridian_v1_kv_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *Reply) GetId() uint64 {
@@ -4454,14 +4733,15 @@ const file_meridian_v1_kv_proto_rawDesc = "" +
 	"\bGetReply\x12\x14\n" +
 	"\x05found\x18\x01 \x01(\bR\x05found\x12\"\n" +
 	"\x03row\x18\x02 \x01(\v2\x10.meridian.v1.RowR\x03row\x12)\n" +
-	"\x04read\x18\x03 \x01(\v2\x15.meridian.v1.ReadInfoR\x04read\"\xef\x01\n" +
+	"\x04read\x18\x03 \x01(\v2\x15.meridian.v1.ReadInfoR\x04read\"\x87\x02\n" +
 	"\x0fBatchGetRequest\x12\x1a\n" +
 	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\x12\x12\n" +
 	"\x04keys\x18\x02 \x03(\fR\x04keys\x122\n" +
 	"\aoptions\x18\x03 \x01(\v2\x18.meridian.v1.ReadOptionsR\aoptions\x12\x18\n" +
 	"\apartial\x18\x04 \x01(\bR\apartial\x12(\n" +
 	"\x10answer_bytes_max\x18\x05 \x01(\x04R\x0eanswerBytesMax\x124\n" +
-	"\x06verify\x18\x06 \x01(\v2\x1c.meridian.v1.TransactRequestR\x06verify\"\xad\x01\n" +
+	"\x06verify\x18\x06 \x01(\v2\x1c.meridian.v1.TransactRequestR\x06verify\x12\x16\n" +
+	"\x06moment\x18\a \x01(\x06R\x06moment\"\xad\x01\n" +
 	"\rBatchGetReply\x12+\n" +
 	"\x05items\x18\x01 \x03(\v2\x15.meridian.v1.GetReplyR\x05items\x127\n" +
 	"\n" +
@@ -4584,7 +4864,7 @@ const file_meridian_v1_kv_proto_rawDesc = "" +
 	"\x10DeleteRangeReply\x12\x18\n" +
 	"\adeleted\x18\x01 \x01(\x04R\adeleted\x12,\n" +
 	"\x05infos\x18\x02 \x03(\v2\x16.meridian.v1.WriteInfoR\x05infos\x12.\n" +
-	"\acovered\x18\x03 \x01(\v2\x14.meridian.v1.CoveredR\acovered\"\xa4\x05\n" +
+	"\acovered\x18\x03 \x01(\v2\x14.meridian.v1.CoveredR\acovered\"\x85\x06\n" +
 	"\vScanRequest\x12\x1a\n" +
 	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\x12+\n" +
 	"\x05range\x18\x02 \x01(\v2\x15.meridian.v1.KeyRangeR\x05range\x12\x16\n" +
@@ -4608,7 +4888,10 @@ const file_meridian_v1_kv_proto_rawDesc = "" +
 	"\x06offset\x18\x10 \x01(\x04R\x06offset\x12\x1c\n" +
 	"\tdelimiter\x18\x11 \x01(\fR\tdelimiter\x12\x1d\n" +
 	"\n" +
-	"hands_over\x18\x12 \x01(\bR\thandsOverB\b\n" +
+	"hands_over\x18\x12 \x01(\bR\thandsOver\x12\x1a\n" +
+	"\biterator\x18\x13 \x01(\x06R\biterator\x12\x16\n" +
+	"\x06moment\x18\x14 \x01(\x06R\x06moment\x12+\n" +
+	"\x04hold\x18\x15 \x01(\x0e2\x17.meridian.v1.HoldActionR\x04holdB\b\n" +
 	"\x06_limitB\b\n" +
 	"\x06_since\"2\n" +
 	"\n" +
@@ -4656,13 +4939,21 @@ const file_meridian_v1_kv_proto_rawDesc = "" +
 	"\x05value\x18\x04 \x01(\fR\x05value\x12,\n" +
 	"\bprevious\x18\x05 \x01(\v2\x10.meridian.v1.RowR\bprevious\x12\x18\n" +
 	"\aexpires\x18\x06 \x01(\x06R\aexpires\x12\x14\n" +
-	"\x05lease\x18\a \x01(\x06R\x05lease\"\xaa\x01\n" +
+	"\x05lease\x18\a \x01(\x06R\x05lease\"\xd5\x01\n" +
 	"\fChangesQuery\x122\n" +
 	"\x05after\x18\x01 \x01(\v2\x1c.meridian.v1.ChangesPositionR\x05after\x12\x1a\n" +
 	"\bprevious\x18\x02 \x01(\bR\bprevious\x12\x1b\n" +
 	"\tkeys_only\x18\x03 \x01(\bR\bkeysOnly\x12\x17\n" +
 	"\await_ms\x18\x04 \x01(\rR\x06waitMs\x12\x14\n" +
-	"\x05until\x18\x05 \x01(\x06R\x05until\"J\n" +
+	"\x05until\x18\x05 \x01(\x06R\x05until\x12)\n" +
+	"\x04hold\x18\x06 \x01(\v2\x15.meridian.v1.ScanHoldR\x04hold\"j\n" +
+	"\bScanHold\x12\x14\n" +
+	"\x05owner\x18\x01 \x01(\x06R\x05owner\x12\x0e\n" +
+	"\x02at\x18\x02 \x01(\x06R\x02at\x12\x1e\n" +
+	"\n" +
+	"descending\x18\x03 \x01(\bR\n" +
+	"descending\x12\x18\n" +
+	"\arelease\x18\x04 \x01(\bR\arelease\"J\n" +
 	"\x0fChangesPosition\x12\x18\n" +
 	"\aversion\x18\x01 \x01(\x06R\aversion\x12\x15\n" +
 	"\x03key\x18\x02 \x01(\fH\x00R\x03key\x88\x01\x01B\x06\n" +
@@ -4681,11 +4972,22 @@ const file_meridian_v1_kv_proto_rawDesc = "" +
 	"CountReply\x12\x14\n" +
 	"\x05count\x18\x01 \x01(\x04R\x05count\x12+\n" +
 	"\x05reads\x18\x02 \x03(\v2\x15.meridian.v1.ReadInfoR\x05reads\x12.\n" +
-	"\acovered\x18\x03 \x01(\v2\x14.meridian.v1.CoveredR\acovered\"/\n" +
+	"\acovered\x18\x03 \x01(\v2\x14.meridian.v1.CoveredR\acovered\"\x9a\x01\n" +
 	"\x0fSnapshotRequest\x12\x1c\n" +
-	"\tkeyspaces\x18\x01 \x03(\tR\tkeyspaces\"\x1f\n" +
+	"\tkeyspaces\x18\x01 \x03(\tR\tkeyspaces\x12\x19\n" +
+	"\bany_time\x18\x02 \x01(\bR\aanyTime\x12/\n" +
+	"\bleft_out\x18\x03 \x03(\v2\x14.meridian.v1.LeftOutR\aleftOut\x12\x1d\n" +
+	"\n" +
+	"not_before\x18\x04 \x01(\x06R\tnotBefore\"Z\n" +
+	"\aLeftOut\x12\x1a\n" +
+	"\bkeyspace\x18\x01 \x01(\x04R\bkeyspace\x12\x14\n" +
+	"\x05start\x18\x02 \x01(\fR\x05start\x12\x15\n" +
+	"\x03end\x18\x03 \x01(\fH\x00R\x03end\x88\x01\x01B\x06\n" +
+	"\x04_end\">\n" +
 	"\rSnapshotReply\x12\x0e\n" +
-	"\x02at\x18\x01 \x01(\x06R\x02at\"\x14\n" +
+	"\x02at\x18\x01 \x01(\x06R\x02at\x12\x1d\n" +
+	"\n" +
+	"one_moment\x18\x02 \x01(\bR\toneMoment\"\x14\n" +
 	"\x12OpenSessionRequest\"p\n" +
 	"\x10OpenSessionReply\x12\x1b\n" +
 	"\tclient_id\x18\x01 \x01(\fR\bclientId\x12\x16\n" +
@@ -4755,7 +5057,13 @@ const file_meridian_v1_kv_proto_rawDesc = "" +
 	"\x12OnPartitionFailure\x12$\n" +
 	" ON_PARTITION_FAILURE_UNSPECIFIED\x10\x00\x12\x1d\n" +
 	"\x19ON_PARTITION_FAILURE_FAIL\x10\x01\x12\x1d\n" +
-	"\x19ON_PARTITION_FAILURE_SKIP\x10\x022\xfd\b\n" +
+	"\x19ON_PARTITION_FAILURE_SKIP\x10\x02*o\n" +
+	"\n" +
+	"HoldAction\x12\x1b\n" +
+	"\x17HOLD_ACTION_UNSPECIFIED\x10\x00\x12\x15\n" +
+	"\x11HOLD_ACTION_RENEW\x10\x01\x12\x17\n" +
+	"\x13HOLD_ACTION_RELEASE\x10\x02\x12\x14\n" +
+	"\x10HOLD_ACTION_OPEN\x10\x032\xfd\b\n" +
 	"\x02Kv\x125\n" +
 	"\x03Get\x12\x17.meridian.v1.GetRequest\x1a\x15.meridian.v1.GetReply\x12D\n" +
 	"\bBatchGet\x12\x1c.meridian.v1.BatchGetRequest\x1a\x1a.meridian.v1.BatchGetReply\x127\n" +
@@ -4789,203 +5097,209 @@ func file_meridian_v1_kv_proto_rawDescGZIP() []byte {
 	return file_meridian_v1_kv_proto_rawDescData
 }
 
-var file_meridian_v1_kv_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_meridian_v1_kv_proto_msgTypes = make([]protoimpl.MessageInfo, 50)
+var file_meridian_v1_kv_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
+var file_meridian_v1_kv_proto_msgTypes = make([]protoimpl.MessageInfo, 52)
 var file_meridian_v1_kv_proto_goTypes = []any{
 	(Order)(0),                   // 0: meridian.v1.Order
 	(OnPartitionFailure)(0),      // 1: meridian.v1.OnPartitionFailure
-	(*WriteSession)(nil),         // 2: meridian.v1.WriteSession
-	(*Condition)(nil),            // 3: meridian.v1.Condition
-	(*GetRequest)(nil),           // 4: meridian.v1.GetRequest
-	(*GetReply)(nil),             // 5: meridian.v1.GetReply
-	(*BatchGetRequest)(nil),      // 6: meridian.v1.BatchGetRequest
-	(*BatchGetReply)(nil),        // 7: meridian.v1.BatchGetReply
-	(*Unanswered)(nil),           // 8: meridian.v1.Unanswered
-	(*PutRequest)(nil),           // 9: meridian.v1.PutRequest
-	(*DeleteRequest)(nil),        // 10: meridian.v1.DeleteRequest
-	(*CompareAndSetRequest)(nil), // 11: meridian.v1.CompareAndSetRequest
-	(*IncrementRequest)(nil),     // 12: meridian.v1.IncrementRequest
-	(*WriteReply)(nil),           // 13: meridian.v1.WriteReply
-	(*WriteInfo)(nil),            // 14: meridian.v1.WriteInfo
-	(*BatchItem)(nil),            // 15: meridian.v1.BatchItem
-	(*BatchRequest)(nil),         // 16: meridian.v1.BatchRequest
-	(*BatchReply)(nil),           // 17: meridian.v1.BatchReply
-	(*BatchItemReply)(nil),       // 18: meridian.v1.BatchItemReply
-	(*TransactRequest)(nil),      // 19: meridian.v1.TransactRequest
-	(*RowCheck)(nil),             // 20: meridian.v1.RowCheck
-	(*RangeCheck)(nil),           // 21: meridian.v1.RangeCheck
-	(*KeyedItem)(nil),            // 22: meridian.v1.KeyedItem
-	(*TransactReply)(nil),        // 23: meridian.v1.TransactReply
-	(*DeleteRangeRequest)(nil),   // 24: meridian.v1.DeleteRangeRequest
-	(*DeleteRangeReply)(nil),     // 25: meridian.v1.DeleteRangeReply
-	(*ScanRequest)(nil),          // 26: meridian.v1.ScanRequest
-	(*PackedRows)(nil),           // 27: meridian.v1.PackedRows
-	(*ScanReply)(nil),            // 28: meridian.v1.ScanReply
-	(*MissingRange)(nil),         // 29: meridian.v1.MissingRange
-	(*Covered)(nil),              // 30: meridian.v1.Covered
-	(*WatchRowsRequest)(nil),     // 31: meridian.v1.WatchRowsRequest
-	(*WatchRowsReply)(nil),       // 32: meridian.v1.WatchRowsReply
-	(*RowChange)(nil),            // 33: meridian.v1.RowChange
-	(*ChangesQuery)(nil),         // 34: meridian.v1.ChangesQuery
-	(*ChangesPosition)(nil),      // 35: meridian.v1.ChangesPosition
-	(*Changes)(nil),              // 36: meridian.v1.Changes
-	(*CountRequest)(nil),         // 37: meridian.v1.CountRequest
-	(*CountReply)(nil),           // 38: meridian.v1.CountReply
-	(*SnapshotRequest)(nil),      // 39: meridian.v1.SnapshotRequest
-	(*SnapshotReply)(nil),        // 40: meridian.v1.SnapshotReply
-	(*OpenSessionRequest)(nil),   // 41: meridian.v1.OpenSessionRequest
-	(*OpenSessionReply)(nil),     // 42: meridian.v1.OpenSessionReply
-	(*LeaseRequest)(nil),         // 43: meridian.v1.LeaseRequest
-	(*LeaseReply)(nil),           // 44: meridian.v1.LeaseReply
-	(*PipelineRequest)(nil),      // 45: meridian.v1.PipelineRequest
-	(*RequestTrace)(nil),         // 46: meridian.v1.RequestTrace
-	(*PipelineReply)(nil),        // 47: meridian.v1.PipelineReply
-	(*Request)(nil),              // 48: meridian.v1.Request
-	(*Route)(nil),                // 49: meridian.v1.Route
-	(*Tokens)(nil),               // 50: meridian.v1.Tokens
-	(*Reply)(nil),                // 51: meridian.v1.Reply
-	(*ReadOptions)(nil),          // 52: meridian.v1.ReadOptions
-	(*Row)(nil),                  // 53: meridian.v1.Row
-	(*ReadInfo)(nil),             // 54: meridian.v1.ReadInfo
-	(*Epoch)(nil),                // 55: meridian.v1.Epoch
-	(*Error)(nil),                // 56: meridian.v1.Error
-	(*KeyRange)(nil),             // 57: meridian.v1.KeyRange
+	(HoldAction)(0),              // 2: meridian.v1.HoldAction
+	(*WriteSession)(nil),         // 3: meridian.v1.WriteSession
+	(*Condition)(nil),            // 4: meridian.v1.Condition
+	(*GetRequest)(nil),           // 5: meridian.v1.GetRequest
+	(*GetReply)(nil),             // 6: meridian.v1.GetReply
+	(*BatchGetRequest)(nil),      // 7: meridian.v1.BatchGetRequest
+	(*BatchGetReply)(nil),        // 8: meridian.v1.BatchGetReply
+	(*Unanswered)(nil),           // 9: meridian.v1.Unanswered
+	(*PutRequest)(nil),           // 10: meridian.v1.PutRequest
+	(*DeleteRequest)(nil),        // 11: meridian.v1.DeleteRequest
+	(*CompareAndSetRequest)(nil), // 12: meridian.v1.CompareAndSetRequest
+	(*IncrementRequest)(nil),     // 13: meridian.v1.IncrementRequest
+	(*WriteReply)(nil),           // 14: meridian.v1.WriteReply
+	(*WriteInfo)(nil),            // 15: meridian.v1.WriteInfo
+	(*BatchItem)(nil),            // 16: meridian.v1.BatchItem
+	(*BatchRequest)(nil),         // 17: meridian.v1.BatchRequest
+	(*BatchReply)(nil),           // 18: meridian.v1.BatchReply
+	(*BatchItemReply)(nil),       // 19: meridian.v1.BatchItemReply
+	(*TransactRequest)(nil),      // 20: meridian.v1.TransactRequest
+	(*RowCheck)(nil),             // 21: meridian.v1.RowCheck
+	(*RangeCheck)(nil),           // 22: meridian.v1.RangeCheck
+	(*KeyedItem)(nil),            // 23: meridian.v1.KeyedItem
+	(*TransactReply)(nil),        // 24: meridian.v1.TransactReply
+	(*DeleteRangeRequest)(nil),   // 25: meridian.v1.DeleteRangeRequest
+	(*DeleteRangeReply)(nil),     // 26: meridian.v1.DeleteRangeReply
+	(*ScanRequest)(nil),          // 27: meridian.v1.ScanRequest
+	(*PackedRows)(nil),           // 28: meridian.v1.PackedRows
+	(*ScanReply)(nil),            // 29: meridian.v1.ScanReply
+	(*MissingRange)(nil),         // 30: meridian.v1.MissingRange
+	(*Covered)(nil),              // 31: meridian.v1.Covered
+	(*WatchRowsRequest)(nil),     // 32: meridian.v1.WatchRowsRequest
+	(*WatchRowsReply)(nil),       // 33: meridian.v1.WatchRowsReply
+	(*RowChange)(nil),            // 34: meridian.v1.RowChange
+	(*ChangesQuery)(nil),         // 35: meridian.v1.ChangesQuery
+	(*ScanHold)(nil),             // 36: meridian.v1.ScanHold
+	(*ChangesPosition)(nil),      // 37: meridian.v1.ChangesPosition
+	(*Changes)(nil),              // 38: meridian.v1.Changes
+	(*CountRequest)(nil),         // 39: meridian.v1.CountRequest
+	(*CountReply)(nil),           // 40: meridian.v1.CountReply
+	(*SnapshotRequest)(nil),      // 41: meridian.v1.SnapshotRequest
+	(*LeftOut)(nil),              // 42: meridian.v1.LeftOut
+	(*SnapshotReply)(nil),        // 43: meridian.v1.SnapshotReply
+	(*OpenSessionRequest)(nil),   // 44: meridian.v1.OpenSessionRequest
+	(*OpenSessionReply)(nil),     // 45: meridian.v1.OpenSessionReply
+	(*LeaseRequest)(nil),         // 46: meridian.v1.LeaseRequest
+	(*LeaseReply)(nil),           // 47: meridian.v1.LeaseReply
+	(*PipelineRequest)(nil),      // 48: meridian.v1.PipelineRequest
+	(*RequestTrace)(nil),         // 49: meridian.v1.RequestTrace
+	(*PipelineReply)(nil),        // 50: meridian.v1.PipelineReply
+	(*Request)(nil),              // 51: meridian.v1.Request
+	(*Route)(nil),                // 52: meridian.v1.Route
+	(*Tokens)(nil),               // 53: meridian.v1.Tokens
+	(*Reply)(nil),                // 54: meridian.v1.Reply
+	(*ReadOptions)(nil),          // 55: meridian.v1.ReadOptions
+	(*Row)(nil),                  // 56: meridian.v1.Row
+	(*ReadInfo)(nil),             // 57: meridian.v1.ReadInfo
+	(*Epoch)(nil),                // 58: meridian.v1.Epoch
+	(*Error)(nil),                // 59: meridian.v1.Error
+	(*KeyRange)(nil),             // 60: meridian.v1.KeyRange
 }
 var file_meridian_v1_kv_proto_depIdxs = []int32{
-	52,  // 0: meridian.v1.GetRequest.options:type_name -> meridian.v1.ReadOptions
-	53,  // 1: meridian.v1.GetReply.row:type_name -> meridian.v1.Row
-	54,  // 2: meridian.v1.GetReply.read:type_name -> meridian.v1.ReadInfo
-	52,  // 3: meridian.v1.BatchGetRequest.options:type_name -> meridian.v1.ReadOptions
-	19,  // 4: meridian.v1.BatchGetRequest.verify:type_name -> meridian.v1.TransactRequest
-	5,   // 5: meridian.v1.BatchGetReply.items:type_name -> meridian.v1.GetReply
-	8,   // 6: meridian.v1.BatchGetReply.unanswered:type_name -> meridian.v1.Unanswered
-	23,  // 7: meridian.v1.BatchGetReply.verified:type_name -> meridian.v1.TransactReply
-	3,   // 8: meridian.v1.PutRequest.condition:type_name -> meridian.v1.Condition
-	2,   // 9: meridian.v1.PutRequest.session:type_name -> meridian.v1.WriteSession
-	3,   // 10: meridian.v1.DeleteRequest.condition:type_name -> meridian.v1.Condition
-	2,   // 11: meridian.v1.DeleteRequest.session:type_name -> meridian.v1.WriteSession
-	3,   // 12: meridian.v1.CompareAndSetRequest.condition:type_name -> meridian.v1.Condition
-	2,   // 13: meridian.v1.CompareAndSetRequest.session:type_name -> meridian.v1.WriteSession
-	2,   // 14: meridian.v1.IncrementRequest.session:type_name -> meridian.v1.WriteSession
-	53,  // 15: meridian.v1.WriteReply.previous:type_name -> meridian.v1.Row
-	14,  // 16: meridian.v1.WriteReply.info:type_name -> meridian.v1.WriteInfo
-	55,  // 17: meridian.v1.WriteInfo.epoch:type_name -> meridian.v1.Epoch
-	9,   // 18: meridian.v1.BatchItem.put:type_name -> meridian.v1.PutRequest
-	10,  // 19: meridian.v1.BatchItem.delete:type_name -> meridian.v1.DeleteRequest
-	11,  // 20: meridian.v1.BatchItem.compare_and_set:type_name -> meridian.v1.CompareAndSetRequest
-	12,  // 21: meridian.v1.BatchItem.increment:type_name -> meridian.v1.IncrementRequest
-	15,  // 22: meridian.v1.BatchRequest.items:type_name -> meridian.v1.BatchItem
-	2,   // 23: meridian.v1.BatchRequest.session:type_name -> meridian.v1.WriteSession
-	19,  // 24: meridian.v1.BatchRequest.transaction:type_name -> meridian.v1.TransactRequest
-	18,  // 25: meridian.v1.BatchReply.items:type_name -> meridian.v1.BatchItemReply
-	23,  // 26: meridian.v1.BatchReply.transaction:type_name -> meridian.v1.TransactReply
-	13,  // 27: meridian.v1.BatchItemReply.write:type_name -> meridian.v1.WriteReply
-	56,  // 28: meridian.v1.BatchItemReply.error:type_name -> meridian.v1.Error
-	20,  // 29: meridian.v1.TransactRequest.checks:type_name -> meridian.v1.RowCheck
-	21,  // 30: meridian.v1.TransactRequest.ranges:type_name -> meridian.v1.RangeCheck
-	22,  // 31: meridian.v1.TransactRequest.writes:type_name -> meridian.v1.KeyedItem
-	2,   // 32: meridian.v1.TransactRequest.session:type_name -> meridian.v1.WriteSession
-	3,   // 33: meridian.v1.RowCheck.condition:type_name -> meridian.v1.Condition
-	30,  // 34: meridian.v1.RangeCheck.part:type_name -> meridian.v1.Covered
-	15,  // 35: meridian.v1.KeyedItem.item:type_name -> meridian.v1.BatchItem
-	13,  // 36: meridian.v1.TransactReply.writes:type_name -> meridian.v1.WriteReply
-	14,  // 37: meridian.v1.TransactReply.info:type_name -> meridian.v1.WriteInfo
-	54,  // 38: meridian.v1.TransactReply.reads:type_name -> meridian.v1.ReadInfo
-	57,  // 39: meridian.v1.DeleteRangeRequest.range:type_name -> meridian.v1.KeyRange
-	2,   // 40: meridian.v1.DeleteRangeRequest.session:type_name -> meridian.v1.WriteSession
-	14,  // 41: meridian.v1.DeleteRangeReply.infos:type_name -> meridian.v1.WriteInfo
-	30,  // 42: meridian.v1.DeleteRangeReply.covered:type_name -> meridian.v1.Covered
-	57,  // 43: meridian.v1.ScanRequest.range:type_name -> meridian.v1.KeyRange
+	55,  // 0: meridian.v1.GetRequest.options:type_name -> meridian.v1.ReadOptions
+	56,  // 1: meridian.v1.GetReply.row:type_name -> meridian.v1.Row
+	57,  // 2: meridian.v1.GetReply.read:type_name -> meridian.v1.ReadInfo
+	55,  // 3: meridian.v1.BatchGetRequest.options:type_name -> meridian.v1.ReadOptions
+	20,  // 4: meridian.v1.BatchGetRequest.verify:type_name -> meridian.v1.TransactRequest
+	6,   // 5: meridian.v1.BatchGetReply.items:type_name -> meridian.v1.GetReply
+	9,   // 6: meridian.v1.BatchGetReply.unanswered:type_name -> meridian.v1.Unanswered
+	24,  // 7: meridian.v1.BatchGetReply.verified:type_name -> meridian.v1.TransactReply
+	4,   // 8: meridian.v1.PutRequest.condition:type_name -> meridian.v1.Condition
+	3,   // 9: meridian.v1.PutRequest.session:type_name -> meridian.v1.WriteSession
+	4,   // 10: meridian.v1.DeleteRequest.condition:type_name -> meridian.v1.Condition
+	3,   // 11: meridian.v1.DeleteRequest.session:type_name -> meridian.v1.WriteSession
+	4,   // 12: meridian.v1.CompareAndSetRequest.condition:type_name -> meridian.v1.Condition
+	3,   // 13: meridian.v1.CompareAndSetRequest.session:type_name -> meridian.v1.WriteSession
+	3,   // 14: meridian.v1.IncrementRequest.session:type_name -> meridian.v1.WriteSession
+	56,  // 15: meridian.v1.WriteReply.previous:type_name -> meridian.v1.Row
+	15,  // 16: meridian.v1.WriteReply.info:type_name -> meridian.v1.WriteInfo
+	58,  // 17: meridian.v1.WriteInfo.epoch:type_name -> meridian.v1.Epoch
+	10,  // 18: meridian.v1.BatchItem.put:type_name -> meridian.v1.PutRequest
+	11,  // 19: meridian.v1.BatchItem.delete:type_name -> meridian.v1.DeleteRequest
+	12,  // 20: meridian.v1.BatchItem.compare_and_set:type_name -> meridian.v1.CompareAndSetRequest
+	13,  // 21: meridian.v1.BatchItem.increment:type_name -> meridian.v1.IncrementRequest
+	16,  // 22: meridian.v1.BatchRequest.items:type_name -> meridian.v1.BatchItem
+	3,   // 23: meridian.v1.BatchRequest.session:type_name -> meridian.v1.WriteSession
+	20,  // 24: meridian.v1.BatchRequest.transaction:type_name -> meridian.v1.TransactRequest
+	19,  // 25: meridian.v1.BatchReply.items:type_name -> meridian.v1.BatchItemReply
+	24,  // 26: meridian.v1.BatchReply.transaction:type_name -> meridian.v1.TransactReply
+	14,  // 27: meridian.v1.BatchItemReply.write:type_name -> meridian.v1.WriteReply
+	59,  // 28: meridian.v1.BatchItemReply.error:type_name -> meridian.v1.Error
+	21,  // 29: meridian.v1.TransactRequest.checks:type_name -> meridian.v1.RowCheck
+	22,  // 30: meridian.v1.TransactRequest.ranges:type_name -> meridian.v1.RangeCheck
+	23,  // 31: meridian.v1.TransactRequest.writes:type_name -> meridian.v1.KeyedItem
+	3,   // 32: meridian.v1.TransactRequest.session:type_name -> meridian.v1.WriteSession
+	4,   // 33: meridian.v1.RowCheck.condition:type_name -> meridian.v1.Condition
+	31,  // 34: meridian.v1.RangeCheck.part:type_name -> meridian.v1.Covered
+	16,  // 35: meridian.v1.KeyedItem.item:type_name -> meridian.v1.BatchItem
+	14,  // 36: meridian.v1.TransactReply.writes:type_name -> meridian.v1.WriteReply
+	15,  // 37: meridian.v1.TransactReply.info:type_name -> meridian.v1.WriteInfo
+	57,  // 38: meridian.v1.TransactReply.reads:type_name -> meridian.v1.ReadInfo
+	60,  // 39: meridian.v1.DeleteRangeRequest.range:type_name -> meridian.v1.KeyRange
+	3,   // 40: meridian.v1.DeleteRangeRequest.session:type_name -> meridian.v1.WriteSession
+	15,  // 41: meridian.v1.DeleteRangeReply.infos:type_name -> meridian.v1.WriteInfo
+	31,  // 42: meridian.v1.DeleteRangeReply.covered:type_name -> meridian.v1.Covered
+	60,  // 43: meridian.v1.ScanRequest.range:type_name -> meridian.v1.KeyRange
 	0,   // 44: meridian.v1.ScanRequest.order:type_name -> meridian.v1.Order
-	52,  // 45: meridian.v1.ScanRequest.options:type_name -> meridian.v1.ReadOptions
+	55,  // 45: meridian.v1.ScanRequest.options:type_name -> meridian.v1.ReadOptions
 	1,   // 46: meridian.v1.ScanRequest.on_partition_failure:type_name -> meridian.v1.OnPartitionFailure
-	34,  // 47: meridian.v1.ScanRequest.changes:type_name -> meridian.v1.ChangesQuery
-	53,  // 48: meridian.v1.PackedRows.rows:type_name -> meridian.v1.Row
-	53,  // 49: meridian.v1.ScanReply.rows:type_name -> meridian.v1.Row
-	54,  // 50: meridian.v1.ScanReply.reads:type_name -> meridian.v1.ReadInfo
-	29,  // 51: meridian.v1.ScanReply.missing:type_name -> meridian.v1.MissingRange
-	30,  // 52: meridian.v1.ScanReply.covered:type_name -> meridian.v1.Covered
-	21,  // 53: meridian.v1.ScanReply.checks:type_name -> meridian.v1.RangeCheck
-	36,  // 54: meridian.v1.ScanReply.changes:type_name -> meridian.v1.Changes
-	30,  // 55: meridian.v1.ScanReply.listed:type_name -> meridian.v1.Covered
-	57,  // 56: meridian.v1.MissingRange.range:type_name -> meridian.v1.KeyRange
-	56,  // 57: meridian.v1.MissingRange.error:type_name -> meridian.v1.Error
-	57,  // 58: meridian.v1.Covered.range:type_name -> meridian.v1.KeyRange
-	50,  // 59: meridian.v1.Covered.tokens:type_name -> meridian.v1.Tokens
-	57,  // 60: meridian.v1.WatchRowsRequest.range:type_name -> meridian.v1.KeyRange
-	33,  // 61: meridian.v1.WatchRowsReply.changes:type_name -> meridian.v1.RowChange
-	53,  // 62: meridian.v1.RowChange.previous:type_name -> meridian.v1.Row
-	35,  // 63: meridian.v1.ChangesQuery.after:type_name -> meridian.v1.ChangesPosition
-	33,  // 64: meridian.v1.Changes.changes:type_name -> meridian.v1.RowChange
-	35,  // 65: meridian.v1.Changes.position:type_name -> meridian.v1.ChangesPosition
-	57,  // 66: meridian.v1.CountRequest.range:type_name -> meridian.v1.KeyRange
-	52,  // 67: meridian.v1.CountRequest.options:type_name -> meridian.v1.ReadOptions
-	54,  // 68: meridian.v1.CountReply.reads:type_name -> meridian.v1.ReadInfo
-	30,  // 69: meridian.v1.CountReply.covered:type_name -> meridian.v1.Covered
-	48,  // 70: meridian.v1.PipelineRequest.requests:type_name -> meridian.v1.Request
-	46,  // 71: meridian.v1.PipelineRequest.traces:type_name -> meridian.v1.RequestTrace
-	51,  // 72: meridian.v1.PipelineReply.replies:type_name -> meridian.v1.Reply
-	49,  // 73: meridian.v1.Request.route:type_name -> meridian.v1.Route
-	4,   // 74: meridian.v1.Request.get:type_name -> meridian.v1.GetRequest
-	6,   // 75: meridian.v1.Request.batch_get:type_name -> meridian.v1.BatchGetRequest
-	9,   // 76: meridian.v1.Request.put:type_name -> meridian.v1.PutRequest
-	10,  // 77: meridian.v1.Request.delete:type_name -> meridian.v1.DeleteRequest
-	11,  // 78: meridian.v1.Request.compare_and_set:type_name -> meridian.v1.CompareAndSetRequest
-	12,  // 79: meridian.v1.Request.increment:type_name -> meridian.v1.IncrementRequest
-	16,  // 80: meridian.v1.Request.write:type_name -> meridian.v1.BatchRequest
-	24,  // 81: meridian.v1.Request.delete_range:type_name -> meridian.v1.DeleteRangeRequest
-	26,  // 82: meridian.v1.Request.scan:type_name -> meridian.v1.ScanRequest
-	37,  // 83: meridian.v1.Request.count:type_name -> meridian.v1.CountRequest
-	41,  // 84: meridian.v1.Request.open_session:type_name -> meridian.v1.OpenSessionRequest
-	50,  // 85: meridian.v1.Route.tokens:type_name -> meridian.v1.Tokens
-	56,  // 86: meridian.v1.Reply.error:type_name -> meridian.v1.Error
-	5,   // 87: meridian.v1.Reply.get:type_name -> meridian.v1.GetReply
-	7,   // 88: meridian.v1.Reply.batch_get:type_name -> meridian.v1.BatchGetReply
-	13,  // 89: meridian.v1.Reply.write:type_name -> meridian.v1.WriteReply
-	17,  // 90: meridian.v1.Reply.batch:type_name -> meridian.v1.BatchReply
-	25,  // 91: meridian.v1.Reply.delete_range:type_name -> meridian.v1.DeleteRangeReply
-	28,  // 92: meridian.v1.Reply.scan:type_name -> meridian.v1.ScanReply
-	38,  // 93: meridian.v1.Reply.count:type_name -> meridian.v1.CountReply
-	42,  // 94: meridian.v1.Reply.open_session:type_name -> meridian.v1.OpenSessionReply
-	4,   // 95: meridian.v1.Kv.Get:input_type -> meridian.v1.GetRequest
-	6,   // 96: meridian.v1.Kv.BatchGet:input_type -> meridian.v1.BatchGetRequest
-	9,   // 97: meridian.v1.Kv.Put:input_type -> meridian.v1.PutRequest
-	10,  // 98: meridian.v1.Kv.Delete:input_type -> meridian.v1.DeleteRequest
-	11,  // 99: meridian.v1.Kv.CompareAndSet:input_type -> meridian.v1.CompareAndSetRequest
-	12,  // 100: meridian.v1.Kv.Increment:input_type -> meridian.v1.IncrementRequest
-	16,  // 101: meridian.v1.Kv.Write:input_type -> meridian.v1.BatchRequest
-	19,  // 102: meridian.v1.Kv.Transact:input_type -> meridian.v1.TransactRequest
-	24,  // 103: meridian.v1.Kv.DeleteRange:input_type -> meridian.v1.DeleteRangeRequest
-	26,  // 104: meridian.v1.Kv.Scan:input_type -> meridian.v1.ScanRequest
-	26,  // 105: meridian.v1.Kv.ScanStream:input_type -> meridian.v1.ScanRequest
-	37,  // 106: meridian.v1.Kv.Count:input_type -> meridian.v1.CountRequest
-	31,  // 107: meridian.v1.Kv.WatchRows:input_type -> meridian.v1.WatchRowsRequest
-	39,  // 108: meridian.v1.Kv.Snapshot:input_type -> meridian.v1.SnapshotRequest
-	41,  // 109: meridian.v1.Kv.OpenSession:input_type -> meridian.v1.OpenSessionRequest
-	43,  // 110: meridian.v1.Kv.Lease:input_type -> meridian.v1.LeaseRequest
-	45,  // 111: meridian.v1.Kv.Pipeline:input_type -> meridian.v1.PipelineRequest
-	5,   // 112: meridian.v1.Kv.Get:output_type -> meridian.v1.GetReply
-	7,   // 113: meridian.v1.Kv.BatchGet:output_type -> meridian.v1.BatchGetReply
-	13,  // 114: meridian.v1.Kv.Put:output_type -> meridian.v1.WriteReply
-	13,  // 115: meridian.v1.Kv.Delete:output_type -> meridian.v1.WriteReply
-	13,  // 116: meridian.v1.Kv.CompareAndSet:output_type -> meridian.v1.WriteReply
-	13,  // 117: meridian.v1.Kv.Increment:output_type -> meridian.v1.WriteReply
-	17,  // 118: meridian.v1.Kv.Write:output_type -> meridian.v1.BatchReply
-	23,  // 119: meridian.v1.Kv.Transact:output_type -> meridian.v1.TransactReply
-	25,  // 120: meridian.v1.Kv.DeleteRange:output_type -> meridian.v1.DeleteRangeReply
-	28,  // 121: meridian.v1.Kv.Scan:output_type -> meridian.v1.ScanReply
-	28,  // 122: meridian.v1.Kv.ScanStream:output_type -> meridian.v1.ScanReply
-	38,  // 123: meridian.v1.Kv.Count:output_type -> meridian.v1.CountReply
-	32,  // 124: meridian.v1.Kv.WatchRows:output_type -> meridian.v1.WatchRowsReply
-	40,  // 125: meridian.v1.Kv.Snapshot:output_type -> meridian.v1.SnapshotReply
-	42,  // 126: meridian.v1.Kv.OpenSession:output_type -> meridian.v1.OpenSessionReply
-	44,  // 127: meridian.v1.Kv.Lease:output_type -> meridian.v1.LeaseReply
-	47,  // 128: meridian.v1.Kv.Pipeline:output_type -> meridian.v1.PipelineReply
-	112, // [112:129] is the sub-list for method output_type
-	95,  // [95:112] is the sub-list for method input_type
-	95,  // [95:95] is the sub-list for extension type_name
-	95,  // [95:95] is the sub-list for extension extendee
-	0,   // [0:95] is the sub-list for field type_name
+	35,  // 47: meridian.v1.ScanRequest.changes:type_name -> meridian.v1.ChangesQuery
+	2,   // 48: meridian.v1.ScanRequest.hold:type_name -> meridian.v1.HoldAction
+	56,  // 49: meridian.v1.PackedRows.rows:type_name -> meridian.v1.Row
+	56,  // 50: meridian.v1.ScanReply.rows:type_name -> meridian.v1.Row
+	57,  // 51: meridian.v1.ScanReply.reads:type_name -> meridian.v1.ReadInfo
+	30,  // 52: meridian.v1.ScanReply.missing:type_name -> meridian.v1.MissingRange
+	31,  // 53: meridian.v1.ScanReply.covered:type_name -> meridian.v1.Covered
+	22,  // 54: meridian.v1.ScanReply.checks:type_name -> meridian.v1.RangeCheck
+	38,  // 55: meridian.v1.ScanReply.changes:type_name -> meridian.v1.Changes
+	31,  // 56: meridian.v1.ScanReply.listed:type_name -> meridian.v1.Covered
+	60,  // 57: meridian.v1.MissingRange.range:type_name -> meridian.v1.KeyRange
+	59,  // 58: meridian.v1.MissingRange.error:type_name -> meridian.v1.Error
+	60,  // 59: meridian.v1.Covered.range:type_name -> meridian.v1.KeyRange
+	53,  // 60: meridian.v1.Covered.tokens:type_name -> meridian.v1.Tokens
+	60,  // 61: meridian.v1.WatchRowsRequest.range:type_name -> meridian.v1.KeyRange
+	34,  // 62: meridian.v1.WatchRowsReply.changes:type_name -> meridian.v1.RowChange
+	56,  // 63: meridian.v1.RowChange.previous:type_name -> meridian.v1.Row
+	37,  // 64: meridian.v1.ChangesQuery.after:type_name -> meridian.v1.ChangesPosition
+	36,  // 65: meridian.v1.ChangesQuery.hold:type_name -> meridian.v1.ScanHold
+	34,  // 66: meridian.v1.Changes.changes:type_name -> meridian.v1.RowChange
+	37,  // 67: meridian.v1.Changes.position:type_name -> meridian.v1.ChangesPosition
+	60,  // 68: meridian.v1.CountRequest.range:type_name -> meridian.v1.KeyRange
+	55,  // 69: meridian.v1.CountRequest.options:type_name -> meridian.v1.ReadOptions
+	57,  // 70: meridian.v1.CountReply.reads:type_name -> meridian.v1.ReadInfo
+	31,  // 71: meridian.v1.CountReply.covered:type_name -> meridian.v1.Covered
+	42,  // 72: meridian.v1.SnapshotRequest.left_out:type_name -> meridian.v1.LeftOut
+	51,  // 73: meridian.v1.PipelineRequest.requests:type_name -> meridian.v1.Request
+	49,  // 74: meridian.v1.PipelineRequest.traces:type_name -> meridian.v1.RequestTrace
+	54,  // 75: meridian.v1.PipelineReply.replies:type_name -> meridian.v1.Reply
+	52,  // 76: meridian.v1.Request.route:type_name -> meridian.v1.Route
+	5,   // 77: meridian.v1.Request.get:type_name -> meridian.v1.GetRequest
+	7,   // 78: meridian.v1.Request.batch_get:type_name -> meridian.v1.BatchGetRequest
+	10,  // 79: meridian.v1.Request.put:type_name -> meridian.v1.PutRequest
+	11,  // 80: meridian.v1.Request.delete:type_name -> meridian.v1.DeleteRequest
+	12,  // 81: meridian.v1.Request.compare_and_set:type_name -> meridian.v1.CompareAndSetRequest
+	13,  // 82: meridian.v1.Request.increment:type_name -> meridian.v1.IncrementRequest
+	17,  // 83: meridian.v1.Request.write:type_name -> meridian.v1.BatchRequest
+	25,  // 84: meridian.v1.Request.delete_range:type_name -> meridian.v1.DeleteRangeRequest
+	27,  // 85: meridian.v1.Request.scan:type_name -> meridian.v1.ScanRequest
+	39,  // 86: meridian.v1.Request.count:type_name -> meridian.v1.CountRequest
+	44,  // 87: meridian.v1.Request.open_session:type_name -> meridian.v1.OpenSessionRequest
+	53,  // 88: meridian.v1.Route.tokens:type_name -> meridian.v1.Tokens
+	59,  // 89: meridian.v1.Reply.error:type_name -> meridian.v1.Error
+	6,   // 90: meridian.v1.Reply.get:type_name -> meridian.v1.GetReply
+	8,   // 91: meridian.v1.Reply.batch_get:type_name -> meridian.v1.BatchGetReply
+	14,  // 92: meridian.v1.Reply.write:type_name -> meridian.v1.WriteReply
+	18,  // 93: meridian.v1.Reply.batch:type_name -> meridian.v1.BatchReply
+	26,  // 94: meridian.v1.Reply.delete_range:type_name -> meridian.v1.DeleteRangeReply
+	29,  // 95: meridian.v1.Reply.scan:type_name -> meridian.v1.ScanReply
+	40,  // 96: meridian.v1.Reply.count:type_name -> meridian.v1.CountReply
+	45,  // 97: meridian.v1.Reply.open_session:type_name -> meridian.v1.OpenSessionReply
+	5,   // 98: meridian.v1.Kv.Get:input_type -> meridian.v1.GetRequest
+	7,   // 99: meridian.v1.Kv.BatchGet:input_type -> meridian.v1.BatchGetRequest
+	10,  // 100: meridian.v1.Kv.Put:input_type -> meridian.v1.PutRequest
+	11,  // 101: meridian.v1.Kv.Delete:input_type -> meridian.v1.DeleteRequest
+	12,  // 102: meridian.v1.Kv.CompareAndSet:input_type -> meridian.v1.CompareAndSetRequest
+	13,  // 103: meridian.v1.Kv.Increment:input_type -> meridian.v1.IncrementRequest
+	17,  // 104: meridian.v1.Kv.Write:input_type -> meridian.v1.BatchRequest
+	20,  // 105: meridian.v1.Kv.Transact:input_type -> meridian.v1.TransactRequest
+	25,  // 106: meridian.v1.Kv.DeleteRange:input_type -> meridian.v1.DeleteRangeRequest
+	27,  // 107: meridian.v1.Kv.Scan:input_type -> meridian.v1.ScanRequest
+	27,  // 108: meridian.v1.Kv.ScanStream:input_type -> meridian.v1.ScanRequest
+	39,  // 109: meridian.v1.Kv.Count:input_type -> meridian.v1.CountRequest
+	32,  // 110: meridian.v1.Kv.WatchRows:input_type -> meridian.v1.WatchRowsRequest
+	41,  // 111: meridian.v1.Kv.Snapshot:input_type -> meridian.v1.SnapshotRequest
+	44,  // 112: meridian.v1.Kv.OpenSession:input_type -> meridian.v1.OpenSessionRequest
+	46,  // 113: meridian.v1.Kv.Lease:input_type -> meridian.v1.LeaseRequest
+	48,  // 114: meridian.v1.Kv.Pipeline:input_type -> meridian.v1.PipelineRequest
+	6,   // 115: meridian.v1.Kv.Get:output_type -> meridian.v1.GetReply
+	8,   // 116: meridian.v1.Kv.BatchGet:output_type -> meridian.v1.BatchGetReply
+	14,  // 117: meridian.v1.Kv.Put:output_type -> meridian.v1.WriteReply
+	14,  // 118: meridian.v1.Kv.Delete:output_type -> meridian.v1.WriteReply
+	14,  // 119: meridian.v1.Kv.CompareAndSet:output_type -> meridian.v1.WriteReply
+	14,  // 120: meridian.v1.Kv.Increment:output_type -> meridian.v1.WriteReply
+	18,  // 121: meridian.v1.Kv.Write:output_type -> meridian.v1.BatchReply
+	24,  // 122: meridian.v1.Kv.Transact:output_type -> meridian.v1.TransactReply
+	26,  // 123: meridian.v1.Kv.DeleteRange:output_type -> meridian.v1.DeleteRangeReply
+	29,  // 124: meridian.v1.Kv.Scan:output_type -> meridian.v1.ScanReply
+	29,  // 125: meridian.v1.Kv.ScanStream:output_type -> meridian.v1.ScanReply
+	40,  // 126: meridian.v1.Kv.Count:output_type -> meridian.v1.CountReply
+	33,  // 127: meridian.v1.Kv.WatchRows:output_type -> meridian.v1.WatchRowsReply
+	43,  // 128: meridian.v1.Kv.Snapshot:output_type -> meridian.v1.SnapshotReply
+	45,  // 129: meridian.v1.Kv.OpenSession:output_type -> meridian.v1.OpenSessionReply
+	47,  // 130: meridian.v1.Kv.Lease:output_type -> meridian.v1.LeaseReply
+	50,  // 131: meridian.v1.Kv.Pipeline:output_type -> meridian.v1.PipelineReply
+	115, // [115:132] is the sub-list for method output_type
+	98,  // [98:115] is the sub-list for method input_type
+	98,  // [98:98] is the sub-list for extension type_name
+	98,  // [98:98] is the sub-list for extension extendee
+	0,   // [0:98] is the sub-list for field type_name
 }
 
 func init() { file_meridian_v1_kv_proto_init() }
@@ -5013,8 +5327,9 @@ func file_meridian_v1_kv_proto_init() {
 		(*BatchItemReply_Error)(nil),
 	}
 	file_meridian_v1_kv_proto_msgTypes[24].OneofWrappers = []any{}
-	file_meridian_v1_kv_proto_msgTypes[33].OneofWrappers = []any{}
-	file_meridian_v1_kv_proto_msgTypes[46].OneofWrappers = []any{
+	file_meridian_v1_kv_proto_msgTypes[34].OneofWrappers = []any{}
+	file_meridian_v1_kv_proto_msgTypes[39].OneofWrappers = []any{}
+	file_meridian_v1_kv_proto_msgTypes[48].OneofWrappers = []any{
 		(*Request_Get)(nil),
 		(*Request_BatchGet)(nil),
 		(*Request_Put)(nil),
@@ -5027,7 +5342,7 @@ func file_meridian_v1_kv_proto_init() {
 		(*Request_Count)(nil),
 		(*Request_OpenSession)(nil),
 	}
-	file_meridian_v1_kv_proto_msgTypes[49].OneofWrappers = []any{
+	file_meridian_v1_kv_proto_msgTypes[51].OneofWrappers = []any{
 		(*Reply_Error)(nil),
 		(*Reply_Get)(nil),
 		(*Reply_BatchGet)(nil),
@@ -5043,8 +5358,8 @@ func file_meridian_v1_kv_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_meridian_v1_kv_proto_rawDesc), len(file_meridian_v1_kv_proto_rawDesc)),
-			NumEnums:      2,
-			NumMessages:   50,
+			NumEnums:      3,
+			NumMessages:   52,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -74,15 +74,16 @@ type KvClient interface {
 	DeleteRange(ctx context.Context, in *DeleteRangeRequest, opts ...grpc.CallOption) (*DeleteRangeReply, error)
 	// Reads one page of the rows of a range, in the order of their keys.
 	Scan(ctx context.Context, in *ScanRequest, opts ...grpc.CallOption) (*ScanReply, error)
-	// Reads all rows of a range, and sends them page by page.
+	// Reads all rows of a range, and sends them page by page. At LINEARIZABLE and LEASE, all pages show one moment, as with
+	// `ScanRequest.iterator`.
 	ScanStream(ctx context.Context, in *ScanRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[ScanReply], error)
 	// Counts the rows of a range. No rows are sent.
 	Count(ctx context.Context, in *CountRequest, opts ...grpc.CallOption) (*CountReply, error)
 	// Watches the rows of a range: sends every change, in the order of each key. With `ordered`, all changes of a
 	// transaction come in one reply. The stream has no end; after an error, continue with the token of the last reply.
 	WatchRows(ctx context.Context, in *WatchRowsRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[WatchRowsReply], error)
-	// Finds a time at which all rows of some keyspaces can be read, for five minutes: set it as `ReadOptions.at`. It has every
-	// write that was acknowledged before. Nothing needs to be closed.
+	// Finds a time at which all rows of some keyspaces can be read, for five minutes: set it as `ReadOptions.at`. It shows a
+	// state that they had during the call. Nothing needs to be closed.
 	Snapshot(ctx context.Context, in *SnapshotRequest, opts ...grpc.CallOption) (*SnapshotReply, error)
 	// Opens a write session. A write that is repeated within a session is applied only once.
 	OpenSession(ctx context.Context, in *OpenSessionRequest, opts ...grpc.CallOption) (*OpenSessionReply, error)
@@ -329,15 +330,16 @@ type KvServer interface {
 	DeleteRange(context.Context, *DeleteRangeRequest) (*DeleteRangeReply, error)
 	// Reads one page of the rows of a range, in the order of their keys.
 	Scan(context.Context, *ScanRequest) (*ScanReply, error)
-	// Reads all rows of a range, and sends them page by page.
+	// Reads all rows of a range, and sends them page by page. At LINEARIZABLE and LEASE, all pages show one moment, as with
+	// `ScanRequest.iterator`.
 	ScanStream(*ScanRequest, grpc.ServerStreamingServer[ScanReply]) error
 	// Counts the rows of a range. No rows are sent.
 	Count(context.Context, *CountRequest) (*CountReply, error)
 	// Watches the rows of a range: sends every change, in the order of each key. With `ordered`, all changes of a
 	// transaction come in one reply. The stream has no end; after an error, continue with the token of the last reply.
 	WatchRows(*WatchRowsRequest, grpc.ServerStreamingServer[WatchRowsReply]) error
-	// Finds a time at which all rows of some keyspaces can be read, for five minutes: set it as `ReadOptions.at`. It has every
-	// write that was acknowledged before. Nothing needs to be closed.
+	// Finds a time at which all rows of some keyspaces can be read, for five minutes: set it as `ReadOptions.at`. It shows a
+	// state that they had during the call. Nothing needs to be closed.
 	Snapshot(context.Context, *SnapshotRequest) (*SnapshotReply, error)
 	// Opens a write session. A write that is repeated within a session is applied only once.
 	OpenSession(context.Context, *OpenSessionRequest) (*OpenSessionReply, error)

@@ -992,7 +992,7 @@ type ListEndpointsReply struct {
 	// Id of the cluster. Send it with each call as the metadata `meridian-cluster`: a node of
 	// another cluster then refuses the call with CLUSTER_MISMATCH.
 	ClusterId string `protobuf:"bytes,4,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
-	// The feature level of the cluster. A client must not read or write below level 8: nodes could ignore fields of this API.
+	// The feature level of the cluster. A client must not read or write below level 9: nodes could ignore fields of this API.
 	FeatureLevel  uint32 `protobuf:"varint,5,opt,name=feature_level,json=featureLevel,proto3" json:"feature_level,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

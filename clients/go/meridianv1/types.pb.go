@@ -357,13 +357,13 @@ type ReadOptions struct {
 	LockWaiter uint64 `protobuf:"fixed64,9,opt,name=lock_waiter,json=lockWaiter,proto3" json:"lock_waiter,omitempty"`
 	// With `lock_waiter`: the last `ReadInfo.waits_since` other than 0. It keeps the waiter's place, also at a new leader.
 	WaitsSince uint64 `protobuf:"fixed64,10,opt,name=waits_since,json=waitsSince,proto3" json:"waits_since,omitempty"`
-	// For scans, counts and `BatchGet`: the whole read shows one moment, or it fails. That includes all pages of a scan, which
-	// must end within five minutes. It has every write that was acknowledged before, at any `consistency`.
+	// For scans, counts and `BatchGet`: the whole read shows one moment, or it fails. That includes all pages of a scan, whose
+	// tokens then have that moment, and work for four minutes after the latest page. It has every write that was acknowledged before, at any `consistency`.
 	Snapshot bool `protobuf:"varint,11,opt,name=snapshot,proto3" json:"snapshot,omitempty"`
 	// For LINEARIZABLE and LEASE: read each partition at a moment of its own. That saves a round trip, but an answer can miss a
 	// row that moves, or have it twice.
 	SeparateMoments bool `protobuf:"varint,12,opt,name=separate_moments,json=separateMoments,proto3" json:"separate_moments,omitempty"`
-	// For nodes and the client library, with `BatchGetRequest.verify`: the leader keeps the history from now on, and confirms that
+	// For nodes and libraries of release 0.8, with `BatchGetRequest.verify`: the leader keeps the history from now on, and confirms that
 	// with `ReadInfo.is_reserved`. 1: for some seconds. A higher, random number: until it is sent with `release`.
 	HoldFor       uint64 `protobuf:"fixed64,13,opt,name=hold_for,json=holdFor,proto3" json:"hold_for,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -531,7 +531,7 @@ type ReadInfo struct {
 	// For scans, counts and `BatchGet`: the whole answer shows a state that the keyspace had at one moment. False at weak
 	// levels, with `separate_moments` or `SKIP`, and in a degraded answer.
 	OneMoment bool `protobuf:"varint,16,opt,name=one_moment,json=oneMoment,proto3" json:"one_moment,omitempty"`
-	// With `one_moment`: the time at which `ReadOptions.snapshot` reads a scan of several pages. Otherwise 0.
+	// With `one_moment`: the time at which all pages of a scan are read, if it has several. Otherwise 0.
 	Moment        uint64 `protobuf:"fixed64,17,opt,name=moment,proto3" json:"moment,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

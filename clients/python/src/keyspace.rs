@@ -11,7 +11,7 @@ use crate::{
     client::{Call, Core},
     errors::{self, value_error},
     messages::Message,
-    output::{ReadRow, ReadRows, WrittenRow},
+    output::{ReadPage, ReadRow, ReadRows, WrittenRow},
     scan::{self, Pages, ScanOptions},
     watch::{self, Changes, WatchOptions},
 };
@@ -307,6 +307,15 @@ impl Rows {
         let (open, kind, begin) = (self.opener(), self.kind, scan::prepare(self.kind, scan, options)?);
         self.core.get().run(py, call, move |client, deadline| async move {
             Ok(ReadRows(kind, scan::all(begin(&open(&client)?), deadline).await?))
+        })
+    }
+
+    /// Reads one page of a range.
+    fn page(&self, py: Python<'_>, scan: ScanOptions<'_>, options: ReadManyOptions) -> PyResult<Py<PyAny>> {
+        let call = Call::read(options.read.deadline);
+        let (open, kind, begin) = (self.opener(), self.kind, scan::prepare(self.kind, scan, options)?);
+        self.core.get().run(py, call, move |client, deadline| async move {
+            Ok(ReadPage(kind, begin(&open(&client)?).deadline(deadline.left()).page().await?))
         })
     }
 

@@ -69,12 +69,18 @@ pub(crate) fn prepare(
 
 /// Reads all rows. `deadline` is that of the first page.
 pub(crate) async fn all(scan: Scan<RawKeys>, deadline: Deadline) -> Result<Vec<Row<RawKeys>>, Error> {
-    let mut pages = scan.pages();
-    let Some(Page { mut rows, .. }) = deadline.limit(pages.try_next()).await? else { return Ok(Vec::new()) };
-    while let Some(page) = pages.try_next().await? {
-        rows.extend(page.rows);
+    let read = async {
+        let mut pages = scan.again().pages();
+        let Some(Page { mut rows, .. }) = deadline.limit(pages.try_next()).await? else { return Ok(Vec::new()) };
+        while let Some(page) = pages.try_next().await? {
+            rows.extend(page.rows);
+        }
+        Ok(rows)
+    };
+    match read.await {
+        Err(error) => scan.restart_after(error).await,
+        rows => rows,
     }
-    Ok(rows)
 }
 
 type PageStream = Pin<Box<dyn Stream<Item = Result<Page<RawKeys>, Error>> + Send>>;

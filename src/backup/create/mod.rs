@@ -231,22 +231,40 @@ impl Backup<'_> {
 
     /// Finds the moment of the next pass.
     async fn open_snapshot(&self) -> Result<Moment, BackupError> {
-        let keyspaces = self.manifest.keyspaces().iter().map(|saved| saved.shape.name.clone()).collect();
-        let Answer::Snapshot(snapshot) = self.view.execute(Op::Snapshot(v1::SnapshotRequest { keyspaces })).await?
-        else {
-            return Err(mismatched().into());
-        };
+        let at = self.snapshot_time(0).await?;
         if let Some(at) = self.options.at {
             return Ok(Moment { time_ms: at.unix_ms(), version: at.version() });
         }
+
+        // Only the time of a snapshot is a moment, so a later version needs another snapshot.
+        let mut moment = self.after_earlier_moments(at).await?;
+        if moment.version > at {
+            moment.version = moment.version.max(self.snapshot_time(moment.version).await?);
+        }
+        Ok(moment)
+    }
+
+    async fn snapshot_time(&self, not_before: Version) -> Result<Version, BackupError> {
+        let keyspaces = self.manifest.keyspaces().iter().map(|saved| saved.shape.name.clone()).collect();
+        let any_time = self.options.at.is_some();
+        let request = v1::SnapshotRequest { keyspaces, any_time, not_before, ..Default::default() };
+        match self.view.execute(Op::Snapshot(request)).await? {
+            Answer::Snapshot(snapshot) => Ok(snapshot.at),
+            _ => Err(mismatched().into()),
+        }
+    }
+
+    /// The present with the version `at`, raised as far as the earlier moments of the target require.
+    async fn after_earlier_moments(&self, at: Version) -> Result<Moment, BackupError> {
         // The snapshot can be earlier than the last one, if the keyspace that gave that one its time was dropped.
         let last = self.manifest.keyspaces().iter().filter_map(|saved| saved.layers.last()).map(|layer| layer.at);
-        let now = Moment { version: last.fold(snapshot.at, Version::max), time_ms: now_ms(self.cluster).await? };
+        let now = Moment { version: last.fold(at, Version::max), time_ms: now_ms(self.cluster).await? };
         let is_touched = |lineage: &Lineage| lineage.has_recovered() || !lineage.stale.is_empty();
         let lacks_rows =
             !(self.view.holes().is_empty() && self.absent.is_empty() && self.manifest.missing().is_empty());
         let has_time_gone_back = now.time_ms < self.latest_ms;
-        if !lacks_rows && !has_time_gone_back && !self.manifest.content.lineages.iter().any(is_touched) {
+        let has_other_rows = lacks_rows || self.manifest.content.lineages.iter().any(is_touched);
+        if !has_other_rows && !has_time_gone_back {
             return Ok(now);
         }
 
@@ -254,7 +272,9 @@ impl Backup<'_> {
         // And after a clock was ahead, a restore would prefer the older backup with the later time.
         let timeline = Timeline::read(self.target).await?;
         let moments = timeline.series.complete.iter().map(Summary::moment).chain(timeline.followed_until());
-        Ok(moments.fold(now, |now, old| now.joined(Moment { time_ms: old.time_ms + 1, ..old })))
+        // A quiet cluster keeps its version, and one version must not name two states.
+        let after = |old: Moment| Moment { time_ms: old.time_ms + 1, version: old.version + u64::from(has_other_rows) };
+        Ok(moments.map(after).fold(now, Moment::joined))
     }
 
     /// Counts the rows of the keyspaces that are copied in full, for the progress. Returns [`Self::rows_left`].

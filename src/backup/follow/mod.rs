@@ -390,7 +390,9 @@ impl Follower<'_> {
         // Before the snapshot, which thus has all writes that were acknowledged until this time.
         let (began, began_ms) = (Instant::now(), now_ms(self.cluster).await?);
         let keyspaces = place.keyspaces.iter().map(|shape| shape.name.clone()).collect();
-        let snapshot = self.view.execute(Op::Snapshot(v1::SnapshotRequest { keyspaces })).await;
+        // A restore can name any time between two rounds, so a moment would not be worth a pause of all writers.
+        let request = v1::SnapshotRequest { keyspaces, any_time: true, ..Default::default() };
+        let snapshot = self.view.execute(Op::Snapshot(request)).await;
         let now = chosen_shapes(self.cluster, &self.options.create.keyspaces, false).await?;
         if !now.iter().map(|shape| (shape.id, &shape.name)).eq(place.keyspaces.iter().map(|old| (old.id, &old.name))) {
             return Ok(Some(OTHER_KEYSPACES));

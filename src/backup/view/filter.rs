@@ -116,6 +116,16 @@ impl Filter {
         self.skips.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// The skipped positions, for a snapshot. A node that takes it over does not pass this filter.
+    pub(super) fn left_out(&self) -> Vec<v1::LeftOut> {
+        let left_out = |Skip { keyspace, span, .. }: &Skip| v1::LeftOut {
+            keyspace: *keyspace,
+            start: span.start.clone(),
+            end: span.end.clone(),
+        };
+        self.skips().iter().map(left_out).collect()
+    }
+
     /// Limits a request to its first piece. `None`: nothing of its keyspace is skipped.
     fn limit(&self, route: &mut v1::Route, op: &mut Op) -> Option<Piece> {
         let (map, skips, range) = (self.nodes.map(), self.skips(), range_of(op)?);

@@ -133,6 +133,9 @@ impl<'a> View<'a> {
             let attempt = || async {
                 match op.clone() {
                     mut op @ (Op::Count(_) | Op::Snapshot(_)) => {
+                        if let Op::Snapshot(request) = &mut op {
+                            request.left_out = router.caller().left_out();
+                        }
                         router.execute_in_steps(&mut op, &Steps::each_within(deadline)).await
                     }
                     mut op => router.execute_op(&mut op, Instant::now() + deadline).await,

@@ -20,7 +20,7 @@ use crate::{
 };
 use bytes::Bytes;
 use futures_util::{
-    StreamExt as _,
+    FutureExt as _, StreamExt as _,
     future::BoxFuture,
     stream::{self, FuturesUnordered},
 };
@@ -140,6 +140,8 @@ struct RowsReading<'a, C: Caller> {
     keyspace: KeyspaceInfo,
     request: v1::BatchGetRequest,
     deadline: Instant,
+    /// Whether its rows need several answers of a node.
+    is_large: bool,
 }
 
 impl<C: Caller> Reading for RowsReading<'_, C> {
@@ -165,6 +167,7 @@ impl<C: Caller> Reading for RowsReading<'_, C> {
         Box::pin(async move {
             let progress = self.router.read_rounds(self.keyspace, &self.request, self.deadline).await?;
             let parts = progress.parts(&self.request.keys);
+            self.is_large = progress.bytes > ANSWER_BYTES_MAX / 2;
             Ok((Answer::BatchGet(progress.into_reply()), parts))
         })
     }
@@ -172,6 +175,22 @@ impl<C: Caller> Reading for RowsReading<'_, C> {
     fn request(&mut self) -> Option<Op> {
         let options = moment::options_for_node(self.request.options.as_ref());
         Some(Op::BatchGet(v1::BatchGetRequest { options, ..self.request.clone() }))
+    }
+
+    fn read_large(&mut self) -> Option<BoxFuture<'_, Result<Option<Answer>, Error>>> {
+        let Self { router, keyspace, request, deadline, is_large } = &*self;
+        let read = async move {
+            let held = router.hold_keys(request, *deadline).await?;
+            let get = v1::BatchGetRequest { moment: held.moment, ..request.clone() };
+            let answer = if get.moment == 0 {
+                Ok(None)
+            } else {
+                router.get_at_moment(*keyspace, get, *deadline).await.map(Some)
+            };
+            router.release_keys(held).await;
+            answer
+        };
+        is_large.then(|| read.boxed())
     }
 }
 
@@ -186,12 +205,31 @@ impl<C: Caller> Router<C> {
         }
 
         let promise = Promise::of(get.options.as_mut());
-        if promise.needs_parts() {
-            return self.read_one_moment(&mut RowsReading { router: self, keyspace, request: get, deadline }).await;
+        if promise.needs_parts() && get.moment != 0 {
+            return Box::pin(self.get_at_moment(keyspace, get, deadline)).await;
+        } else if promise.needs_parts() {
+            let mut reading = RowsReading { router: self, keyspace, request: get, deadline, is_large: false };
+            return self.read_one_moment(&mut reading).await;
         }
         let mut answer = Answer::BatchGet(Box::pin(self.read_rounds(keyspace, &get, deadline)).await?.into_reply());
         moment::label(&mut answer, promise == Promise::AtTime);
         Ok(answer)
+    }
+
+    /// Reads rows at `BatchGetRequest.moment`.
+    async fn get_at_moment(
+        &self,
+        keyspace: KeyspaceInfo,
+        get: v1::BatchGetRequest,
+        deadline: Instant,
+    ) -> Result<Answer, Error> {
+        let at = get.moment;
+        let level = Target::new(keyspace, &get.keyspace, get.options.as_ref()).level;
+        let get = v1::BatchGetRequest { options: Some(v1::ReadOptions { at, ..Default::default() }), moment: 0, ..get };
+
+        let mut reply = self.read_rounds(keyspace, &get, deadline).await?.into_reply();
+        moment::label_as_present(reply.items.iter_mut().filter_map(|item| item.read.as_mut()), level, at);
+        Ok(Answer::BatchGet(reply))
     }
 
     /// Reads as many of the rows as fit into the answer.
@@ -279,7 +317,14 @@ impl<C: Caller> Router<C> {
         let positions: Vec<Bytes> = keys.iter().map(|key| position(keyspace.layout, key)).collect();
         let locate = |map: &Map, _: &Op| one_partition(map, keyspace, &positions);
         let (name, options) = (get.keyspace.clone(), get.options.clone());
-        let part = v1::BatchGetRequest { keyspace: name, keys, options, partial: true, answer_bytes_max, verify: None };
+        let part = v1::BatchGetRequest {
+            keyspace: name,
+            keys,
+            options,
+            partial: true,
+            answer_bytes_max,
+            ..Default::default()
+        };
         match self.partitions().read(&locate, &mut Op::BatchGet(part), None, deadline).await {
             Ok(served) => match served.result {
                 Answer::BatchGet(reply) if reply.items.len() == asked.len() => Ok(Some(reply)),

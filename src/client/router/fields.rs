@@ -62,7 +62,8 @@ pub(crate) fn time_of(read: &v1::ReadInfo) -> Result<Version, Error> {
 }
 
 /// A version that is at least that of every change which the answer of a partition shows.
-pub(crate) fn newest_version(answer: &Answer) -> u64 {
+#[must_use]
+pub fn newest_version(answer: &Answer) -> u64 {
     let token = match answer {
         Answer::Write(reply) if reply.applied => return reply.version,
         Answer::Get(v1::GetReply { row: Some(row), .. }) => return row.version,

@@ -11,6 +11,7 @@ use super::{
     mismatched,
     moment::Contended,
     partition_request::{Effect, Locate, PartitionReply, PartitionRequest, Patience},
+    ranges::Renewed,
     replicas::is_unavailable,
     write_sessions::{SessionsByKind, Ticket, no_session_in_time},
 };
@@ -53,6 +54,7 @@ pub(super) struct PartitionClient<C> {
     pub(super) dispatcher: Dispatcher<C>,
     sessions: SessionsByKind,
     pub(super) contended: Contended,
+    pub(super) renewed: Renewed,
 }
 
 impl<C: Caller> PartitionClient<C> {
@@ -61,6 +63,7 @@ impl<C: Caller> PartitionClient<C> {
             dispatcher: Dispatcher::new(caller),
             sessions: SessionsByKind::default(),
             contended: Contended::default(),
+            renewed: Renewed::default(),
         }
     }
 
@@ -89,9 +92,8 @@ impl<C: Caller> PartitionClient<C> {
         let is_for_pause = matches!(op, Op::Verify(verify) if verify.pause.is_some());
         let Some(options) = op.options_mut() else { return Err(mismatched()) };
         let level = ReadLevel::of(options.as_ref())?;
-        // Only the leader takes a hold or pauses writes. It also reaches a recent time first, and is the first to end a lock.
-        let is_for_hold = options.as_ref().is_some_and(|options| options.hold_for != 0);
-        let serve = if is_for_hold || is_for_pause { Serve::LeaderFirst } else { level.serve() };
+        // Only the leader pauses writes.
+        let serve = if is_for_pause { Serve::LeaderFirst } else { level.serve() };
         let degrades = consistency::degrades(options.as_ref());
         if let Some(options) = options {
             options.on_unavailable = v1::OnUnavailable::Fail as i32;

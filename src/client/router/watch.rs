@@ -385,7 +385,8 @@ impl<C: Caller> RowWatch<C> {
         is_second: bool,
     ) {
         let v1::WatchRowsRequest { previous, keys_only, .. } = self.request;
-        let question = v1::ChangesQuery { after, previous, keys_only, wait_ms: wait.as_millis() as u32, until };
+        let question =
+            v1::ChangesQuery { after, previous, keys_only, wait_ms: wait.as_millis() as u32, until, hold: None };
         let pause = if self.failing.contains_key(&part.cell) {
             RETRY_AFTER
         } else if self.was_quiet && wait.is_zero() {
@@ -452,12 +453,23 @@ impl<C: Caller> Router<C> {
         deadline: Instant,
     ) -> Result<(Coverage, v1::Changes), Error> {
         let range = Some(query::range_of_span(&part.span));
-        let op = Op::Watch(op::Watch { keyspace: name, range, query: changes, ..Default::default() });
-        let locate = |map: &Map, _: &Op| Ok(query::partition_at(map, keyspace.id, &part.edge).map(|(id, _)| id));
-        let tokens = (keyspace.layout == Layout::Hashed).then(|| query::tokens_to_pb(&part.tokens)).flatten();
-        let answer = self.partitions().poll(&locate, &op, tokens, deadline).await?;
-        let Answer::Scan(answer) = answer.result else { return Err(mismatched()) };
+        let watch = op::Watch { keyspace: name, range, query: changes, ..Default::default() };
+        let answer = self.poll_part(keyspace, part, watch, deadline).await?;
         let changes = answer.changes.ok_or_else(mismatched)?;
         Ok((query::coverage_of_pb(answer.covered.as_ref())?, changes))
+    }
+
+    /// Sends a question for changes to the partition of a part.
+    pub(super) async fn poll_part(
+        &self,
+        keyspace: KeyspaceInfo,
+        part: &Part,
+        watch: op::Watch,
+        deadline: Instant,
+    ) -> Result<v1::ScanReply, Error> {
+        let locate = |map: &Map, _: &Op| Ok(query::partition_at(map, keyspace.id, &part.edge).map(|(id, _)| id));
+        let tokens = (keyspace.layout == Layout::Hashed).then(|| query::tokens_to_pb(&part.tokens)).flatten();
+        let answer = self.partitions().poll(&locate, &Op::Watch(watch), tokens, deadline).await?;
+        if let Answer::Scan(answer) = answer.result { Ok(answer) } else { Err(mismatched()) }
     }
 }

@@ -270,7 +270,7 @@ impl Run {
     }
 
     async fn snapshot(&self, keyspaces: &BTreeSet<String>) -> Option<Version> {
-        let request = v1::SnapshotRequest { keyspaces: keyspaces.iter().cloned().collect() };
+        let request = v1::SnapshotRequest { keyspaces: keyspaces.iter().cloned().collect(), ..Default::default() };
         match self.client.run(Op::Snapshot(request), SNAPSHOT_MAX.min(self.left() / 4)).await {
             Ok(Answer::Snapshot(reply)) => Some(reply.at).filter(|at| *at != 0),
             Ok(_) => None,

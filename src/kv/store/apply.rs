@@ -86,6 +86,7 @@ impl Store {
             }
         }
 
+        self.state.table.expire_holds(self.state.last_version);
         self.state.trim_history(last_version);
         self.state.table.end_step();
         invariant!(self.state.last_version >= last_version, "the time of a partition only rises");
@@ -153,9 +154,12 @@ impl Store {
                 transaction.checks.check_owned(bounds)?;
             }
             Op::Step(step) => bounds.check_position(&step.position)?,
-            Op::Hold { .. } | Op::Release { .. } | Op::Close { .. } | Op::Forget(_) | Op::Etcd(_) => {
-                bounds.check_serving()?
-            }
+            Op::Hold { .. }
+            | Op::HoldRange(_)
+            | Op::Release { .. }
+            | Op::Close { .. }
+            | Op::Forget(_)
+            | Op::Etcd(_) => bounds.check_serving()?,
         }
         Ok(())
     }
@@ -200,6 +204,10 @@ impl Store {
             Op::DeleteRange { span, tokens, versioned } => self.delete_range(span, *tokens, *versioned),
             Op::Hold { id, hold } => {
                 self.state.change_extra(|extra| extra.hold(*id, *hold));
+                Ok(Effect::Done)
+            }
+            Op::HoldRange(hold) => {
+                self.hold_range(hold);
                 Ok(Effect::Done)
             }
             Op::Close { until } => {

@@ -130,7 +130,19 @@ impl Store {
         self.state.extra.as_ref()?.holds().get(&id).copied()
     }
 
-    /// Bytes of the changes that are remembered.
+    /// Whether a row has changed after this time. False if no changes are remembered.
+    #[must_use]
+    pub fn has_changed_after(&self, time: Version) -> bool {
+        self.state.table.history().is_some_and(|history| history.last_change() > time)
+    }
+
+    /// Whether this replica keeps rows for a [`RangeHold`](crate::RangeHold).
+    #[must_use]
+    pub fn holds_ranges(&self) -> bool {
+        self.state.table.history().is_some_and(|history| !history.held.is_empty())
+    }
+
+    /// Bytes of the changes that are remembered, and of the rows that scans hold.
     #[must_use]
     pub fn history_bytes(&self) -> u64 {
         self.state.table.history().map_or(0, |history| history.bytes())
@@ -148,7 +160,7 @@ impl Store {
         self.state.table.history().is_some_and(|history| history.shortened_until() > version)
     }
 
-    /// Forgets the oldest changes until the others have at most this many bytes.
+    /// Forgets the oldest changes, and then rows that scans hold, until about this many bytes are left.
     pub fn shrink_history(&mut self, bytes_max: u64) {
         if let Some(history) = self.state.table.history_mut() {
             history.shrink_to(bytes_max);

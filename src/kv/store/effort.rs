@@ -43,7 +43,7 @@ impl Store {
                     || self.rows(),
                     |view| command.action.as_ref().map_or(0, |action| view.keys_to_visit(action, most)),
                 ),
-                Op::Single(_) | Op::Batch(_) | Op::Forget(_) | Op::Close { .. } => 0,
+                Op::Single(_) | Op::Batch(_) | Op::Forget(_) | Op::HoldRange(_) | Op::Close { .. } => 0,
             };
         }
         rows

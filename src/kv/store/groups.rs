@@ -2,7 +2,7 @@
 
 use super::{
     Store,
-    past::{NoRows, Slot, merged},
+    past::{KnownPast, NoRows, Slot, merged},
     scan::{Page, SCAN_EXAMINED_MAX, ScanSpec, ScannedRow},
 };
 use crate::bounds::Part;
@@ -30,12 +30,13 @@ impl Store {
         if part.span.is_empty() {
             return Ok(page);
         }
-        let history = at.and_then(|at| self.history_after(&part.span, part.tokens, at));
-        let changes = history.zip(at).filter(|(history, at)| history.last_change() > *at);
-        let mut filler = GroupFiller { spec, grouping, part: &part, page, newest: 0 };
+        let known = at.and_then(|at| self.known_past(&part.span, part.tokens, at));
+        let changes = known.as_ref().filter(|known| known.has_changed());
+        let version_max = changes.map_or(Version::MAX, KnownPast::version_max);
+        let mut filler = GroupFiller { spec, grouping, part: &part, version_max, page, newest: 0 };
         let mut rest = part.span.clone();
         while !rest.is_empty() && !filler.page.more {
-            let changed = changes.map(|(history, at)| history.keys_at(&rest, at, spec.reverse)).into_iter().flatten();
+            let changed = changes.map(|known| known.changed(&rest, spec.reverse)).into_iter().flatten();
             rest = match spec.reverse {
                 true => filler.fill(&rest, merged(table.range(&rest).rev(), changed, true), &mut take),
                 false => filler.fill(&rest, merged(table.range(&rest), changed, false), &mut take),
@@ -43,7 +44,7 @@ impl Store {
         }
         let page = Page { covered: part.span.before(&rest, spec.reverse), ..filler.page };
         let has_changed = |at| filler.newest > at || table.may_have_lost(&page.covered, at, |key| part.contains(key));
-        if history.is_none() && at.is_some_and(has_changed) { Err(NoRows::Forgotten) } else { Ok(page) }
+        if known.is_none() && at.is_some_and(has_changed) { Err(NoRows::Forgotten) } else { Ok(page) }
     }
 }
 
@@ -52,6 +53,8 @@ struct GroupFiller<'a> {
     spec: &'a ScanSpec,
     grouping: &'a Grouping,
     part: &'a Part,
+    /// Newer rows did not exist yet.
+    version_max: Version,
     page: Page,
     /// The highest version of the returned rows.
     newest: Version,
@@ -68,7 +71,7 @@ impl GroupFiller<'_> {
         let ScanSpec { reverse, keys_only, .. } = *self.spec;
         let mut last = None;
         for (key, row) in slots {
-            let row = row.filter(|_| self.part.contains(key));
+            let row = row.filter(|row| self.part.contains(key) && row.row().version <= self.version_max);
             let bytes = row.map(|row| key.len() + if keys_only { 0 } else { row.value_len() });
             if self.page.examined == SCAN_EXAMINED_MAX || bytes.is_some_and(|bytes| !self.page.add(self.spec, bytes)) {
                 self.page.more = true;

@@ -53,7 +53,7 @@ impl KeySet {
             Op::DeleteRange { span, .. } => self.overlaps(span),
             // The end of a lease deletes rows that the command does not name.
             Op::Etcd(_) => true,
-            Op::Hold { .. } | Op::Release { .. } | Op::Close { .. } | Op::Forget(_) => false,
+            Op::Hold { .. } | Op::HoldRange(_) | Op::Release { .. } | Op::Close { .. } | Op::Forget(_) => false,
         }
     }
 }

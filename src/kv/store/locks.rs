@@ -67,7 +67,13 @@ impl Store {
                 locked.or_else(|| self.writer_of_checks(&transaction.checks, Version::MAX))
             }
             Op::DeleteRange { span, .. } => self.state.records.holder(Keys::Range(span)),
-            Op::Step(_) | Op::Forget(_) | Op::Hold { .. } | Op::Release { .. } | Op::Close { .. } | Op::Etcd(_) => None,
+            Op::Step(_)
+            | Op::Forget(_)
+            | Op::Hold { .. }
+            | Op::HoldRange(_)
+            | Op::Release { .. }
+            | Op::Close { .. }
+            | Op::Etcd(_) => None,
         }
     }
 

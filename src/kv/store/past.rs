@@ -1,7 +1,7 @@
 //! Reads rows as they were at an earlier time, and the difference between two times.
 //!
 //! The row of a key at time T is the row before its first change after T, or else its current row. The history has these
-//! changes. Where it does not reach back to T, the current rows are still right if none is newer than T and none was
+//! changes. Where it does not reach back to T, a scan may [hold](RangeHold) the rows of that time. Otherwise the current rows are still right if none is newer than T and none was
 //! removed since.
 //!
 //! A *difference* since V needs no history, so V can be months old. It has the rows that are newer than V. Removed rows
@@ -17,12 +17,12 @@ use super::{
 use crate::{
     bounds::{NotOwned, Part},
     lock::Lock,
-    table::{Expiry, History, Position, RowRef, StoredRow},
+    table::{Expiry, HeldRows, History, Position, RangeHold, RowRef, StoredRow},
 };
 use bytes::Bytes;
 use meridian_base::{
     invariant,
-    key::{Layout, Span, Tokens, Version, successor, token},
+    key::{Layout, Span, Tokens, Version, position_of_token, successor, token},
     plant::{Bug, planted},
 };
 use std::cmp::Ordering;
@@ -61,6 +61,43 @@ pub struct PastPage {
 /// A key, and the row that it had.
 pub(super) type Slot<'a> = (&'a [u8], Option<StoredRow<'a>>);
 
+/// What a replica knows of some keys at an earlier time, besides their current rows.
+pub(super) struct KnownPast<'a> {
+    history: &'a History,
+    at: Version,
+    /// Set if the history has forgotten that time.
+    held: Option<HeldRows<'a>>,
+}
+
+impl<'a> KnownPast<'a> {
+    /// Whether any row of the partition has changed since.
+    pub(super) fn has_changed(&self) -> bool {
+        self.history.last_change() > self.at
+    }
+
+    /// The keys of a span that have changed, as [`History::keys_at`] returns them.
+    pub(super) fn changed(&self, span: &Span, reverse: bool) -> impl Iterator<Item = ChangedKey<'a>> + use<'a> {
+        let mut changed = self.history.keys_at(span, self.at, reverse).peekable();
+        let mut held = self.held.as_ref().map(|held| held.range(span, reverse).peekable());
+        std::iter::from_fn(move || {
+            let comes_first = |row: &StoredRow<'_>| {
+                changed.peek().is_none_or(|(key, _)| if reverse { row.key() >= *key } else { row.key() <= *key })
+            };
+            let Some(row) = held.as_mut().and_then(|held| held.next_if(comes_first)) else { return changed.next() };
+            changed.next_if(|(key, _)| *key == row.key());
+            Some((row.key(), Some(Some(row))))
+        })
+    }
+
+    /// The highest version of a row of that time. A key without a held row can show a newer one, and then it had none.
+    pub(super) fn version_max(&self) -> Version {
+        if self.held.is_some() { self.at } else { Version::MAX }
+    }
+}
+
+/// A key, and the row that it had if it has changed since.
+type ChangedKey<'a> = (&'a [u8], Option<Option<StoredRow<'a>>>);
+
 impl Store {
     /// The earliest time at which all rows can be read. `None`: no history is kept.
     #[must_use]
@@ -73,6 +110,29 @@ impl Store {
         self.state.table.history().filter(|_| self.horizon(span, tokens).is_some_and(|horizon| horizon <= at))
     }
 
+    /// What this replica knows of these keys at `at`, if that is all.
+    pub(super) fn known_past(&self, span: &Span, tokens: Option<Tokens>, at: Version) -> Option<KnownPast<'_>> {
+        if let Some(history) = self.history_after(span, tokens, at) {
+            return Some(KnownPast { history, at, held: None });
+        }
+
+        let history = self.state.table.history()?;
+        let positions =
+            |Tokens { first, last }| Span::new(position_of_token(first), last.checked_add(1).map(position_of_token));
+        let held = history.held.covering(at, span, tokens.map(positions).as_ref())?;
+        Some(KnownPast { history, at, held: Some(held) })
+    }
+
+    /// Applies [`Op::HoldRange`](crate::Op::HoldRange).
+    pub(super) fn hold_range(&mut self, hold: &RangeHold) {
+        let positions = self.span().clone();
+        let keys = if self.layout() == Layout::Ordered { hold.keys.intersect(&positions) } else { hold.keys.clone() };
+        let is_known = !keys.is_empty() && self.history_after(&keys, None, hold.at).is_some();
+        if let Some(history) = self.state.table.history_mut() {
+            history.held.set(hold, is_known.then_some(&positions));
+        }
+    }
+
     /// The row of a key at a time.
     pub(super) fn find_at(&self, key: &Bytes, at: Version) -> Result<Option<RowRef<'_>>, NoRows> {
         let now = self.find(key)?;
@@ -81,8 +141,11 @@ impl Store {
         }
         let span = Span::new(key.clone(), Some(successor(key)));
         let tokens = (self.layout() == Layout::Hashed).then(|| token(key)).map(|first| Tokens { first, last: first });
-        match self.history_after(&span, tokens, at) {
-            Some(history) => Ok(history.row_after(key, at).unwrap_or(now)),
+        match self.known_past(&span, tokens, at) {
+            Some(KnownPast { history, held, .. }) => {
+                let held = held.and_then(|held| held.get(key)).map(StoredRow::row);
+                Ok(held.or_else(|| history.row_after(key, at).unwrap_or(now).filter(|row| row.version <= at)))
+            }
             None if now.is_none() && !self.state.table.may_have_lost(&span, at, |_| true) => Ok(None),
             None => Err(NoRows::Forgotten),
         }
@@ -105,9 +168,9 @@ impl Store {
         mut take: impl FnMut(ScannedRow<'_>),
     ) -> Result<PastPage, NotOwned> {
         let (part, table) = (self.state.bounds.part(&spec.span, spec.tokens, spec.reverse)?, &self.state.table);
-        let history = self.history_after(&part.span, part.tokens, at);
-        let changes = history.filter(|history| history.last_change() > at);
-        if part.span.is_empty() || since == 0 && history.is_some() && changes.is_none() {
+        let known = self.known_past(&part.span, part.tokens, at);
+        let changes = known.as_ref().filter(|known| known.has_changed());
+        if part.span.is_empty() || since == 0 && known.is_some() && changes.is_none() {
             return Ok(PastPage { page: self.scan(spec, take)?, at, listed: Vec::new() });
         }
         let mut page = Page::empty(part.span.clone(), part.tokens);
@@ -119,8 +182,10 @@ impl Store {
             page.examined = examined;
             return Ok(PastPage { page, at, listed: Vec::new() });
         }
-        let mut filler = Filler { store: self, spec, part: &part, since, page, listed: Vec::new(), newest: 0 };
-        let changed = changes.into_iter().flat_map(|history| history.keys_at(&part.span, at, spec.reverse));
+        let version_max = changes.map_or(Version::MAX, KnownPast::version_max);
+        let mut filler =
+            Filler { store: self, spec, part: &part, since, version_max, page, listed: Vec::new(), newest: 0 };
+        let changed = changes.into_iter().flat_map(|known| known.changed(&part.span, spec.reverse));
         let rows = table.scan(&part.span, since == 0 && !spec.keys_only);
         let stopped_after = match spec.reverse {
             true => filler.fill(merged(rows.rev(), changed, true), &mut take),
@@ -130,7 +195,7 @@ impl Store {
         page.end_after(stopped_after, spec.reverse);
         let listed = listed.iter().map(|span| span.intersect(&page.covered)).filter(|span| !span.is_empty()).collect();
         let is_exact =
-            history.is_some() || newest <= at && !table.may_have_lost(&page.covered, at, |key| part.contains(key));
+            known.is_some() || newest <= at && !table.may_have_lost(&page.covered, at, |key| part.contains(key));
         let at = if is_exact { at } else { self.changes_until(&page.covered) };
         Ok(PastPage { page, at, listed })
     }
@@ -193,10 +258,10 @@ impl Store {
 }
 
 /// The keys that have a row now or are in the history, each with the row that it had. `changed` is
-/// [`History::keys_at`].
+/// [`KnownPast::changed`].
 pub(super) fn merged<'a>(
     current: impl Iterator<Item = StoredRow<'a>>,
-    changed: impl Iterator<Item = (&'a [u8], Option<Option<StoredRow<'a>>>)>,
+    changed: impl Iterator<Item = ChangedKey<'a>>,
     reverse: bool,
 ) -> impl Iterator<Item = Slot<'a>> {
     let (mut current, mut changed) = (current.peekable(), changed.peekable());
@@ -221,6 +286,8 @@ struct Filler<'a> {
     spec: &'a ScanSpec,
     part: &'a Part,
     since: Version,
+    /// Newer rows did not exist yet.
+    version_max: Version,
     page: Page,
     listed: Vec<Span>,
     /// The highest version of the rows that the page covers.
@@ -245,8 +312,10 @@ impl Filler<'_> {
             let until = group.get(together - 1).map(|(key, _)| *key);
             let is_listed = self.since > 0 && self.lists(last, until);
             for &(key, row) in &group {
-                if let Some(row) = row.filter(|_| self.part.contains(key)) {
-                    let content = row.row();
+                if let Some(row) = row.filter(|_| self.part.contains(key))
+                    && let content = row.row()
+                    && content.version <= self.version_max
+                {
                     let is_new = content.version > self.since;
                     if is_new || is_listed || content.expiry != Expiry::NEVER {
                         let keys_only = self.spec.keys_only || !is_new;

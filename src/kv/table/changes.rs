@@ -106,15 +106,14 @@ impl Changes {
         self.sides.iter().filter_map(|side| side.by_version.first_key_value()).map(|((version, _), _)| *version).min()
     }
 
-    /// Removes the oldest change. Returns its version and its bytes.
-    pub(super) fn remove_oldest(&mut self) -> Option<(Version, u64)> {
+    pub(super) fn remove_oldest(&mut self) -> Option<(ChangeId, Before)> {
         let [staying, moving] = self.sides.each_ref().map(|side| side.by_version.keys().next());
         let is_moving = moving.is_some() && staying.is_none_or(|staying| moving < Some(staying));
         let side = &mut self.sides[if is_moving { MOVES } else { STAYS }];
 
         let (id, before) = side.by_version.pop_first()?;
         side.note_removed(&id, before.as_ref());
-        Some((id.0, entry_bytes(&id.1, before.as_ref())))
+        Some((id, before))
     }
 
     /// The changes from `start` on, in the order of version and key.

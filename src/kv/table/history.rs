@@ -17,6 +17,7 @@
 //! * entries are forgotten in the order of their versions.
 
 use super::changes::{CHANGE_EFFORT_BYTES, Changes, Key, entry_bytes};
+use super::held_ranges::HeldRanges;
 use super::row::{PackedRow, RowRef, StoredRow};
 use bytes::Bytes;
 use meridian_base::plant::{Bug, planted};
@@ -28,6 +29,9 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
 use std::ops::Bound::{Excluded, Included, Unbounded};
 use std::sync::Arc;
+
+/// Twice the largest batch. Watchers that keep up miss nothing if a history may have this many bytes.
+pub const HISTORY_BYTES_MIN: u64 = if cfg!(test) { 1 << 10 } else { 4 << 20 };
 
 /// Most positions from which on the horizon is another one. Beyond this, all get the highest.
 const HORIZONS_MAX: usize = 64;
@@ -87,6 +91,8 @@ pub(crate) struct Exported {
 #[derive(Debug)]
 pub(crate) struct History {
     changes: Changes,
+    /// The forgotten rows that long scans need.
+    pub(crate) held: HeldRanges,
     /// Changes up to this version may have been forgotten. The partitions that this one was merged from can differ.
     horizons: Horizons,
     /// No change has a higher version.
@@ -104,6 +110,7 @@ impl History {
     pub(crate) fn new(since: Version) -> Self {
         Self {
             changes: Changes::default(),
+            held: HeldRanges::default(),
             horizons: BTreeMap::from([(Bytes::new(), since)]),
             last_change: since,
             shortened_until: 0,
@@ -124,6 +131,7 @@ impl History {
     /// Asserts that the indexes agree, and that the changes have possible versions.
     pub(super) fn audit(&self) {
         self.changes.audit();
+        self.held.audit();
         for ((version, _), before) in self.changes.oldest_first(Unbounded) {
             invariant!(*version <= self.last_change, "no change is newer than the last one");
             invariant!(before.as_ref().is_none_or(|row| row.row().version < *version), "a change follows its row");
@@ -139,16 +147,17 @@ impl History {
     }
 
     pub(crate) fn bytes(&self) -> u64 {
-        self.changes.bytes()
+        self.changes.bytes() + self.held.bytes()
     }
 
     pub(crate) fn len(&self) -> u64 {
-        self.changes.len()
+        self.changes.len() + self.held.rows()
     }
 
     /// How many of the oldest changes are not newer than `until`, or exceed `bytes_max`. Stops counting above `most`.
     pub(crate) fn count_needless(&self, until: Version, bytes_max: u64, most: u64) -> u64 {
-        let mut bytes = self.bytes();
+        let bytes_max = self.change_bytes_max(bytes_max);
+        let mut bytes = self.changes.bytes();
         let mut count = 0;
         for ((version, key), before) in self.changes.oldest_first(Unbounded) {
             if count > most || *version > until && bytes <= bytes_max {
@@ -217,14 +226,23 @@ impl History {
         self.has_needless = is_due(self);
     }
 
-    /// Forgets the oldest changes until the others have at most this many bytes.
+    /// The part of `bytes_max` that the changes may take. Held rows can take half of it from them, so that neither a scan nor a
+    /// watcher ends the other.
+    fn change_bytes_max(&self, bytes_max: u64) -> u64 {
+        let least = (bytes_max / 2).max(bytes_max.min(HISTORY_BYTES_MIN));
+        bytes_max.saturating_sub(self.held.bytes()).max(least)
+    }
+
+    /// Forgets the oldest changes, and then narrows holds, until at most `bytes_max` are left. Below twice
+    /// [`HISTORY_BYTES_MIN`], held rows can take up to half as much again.
     pub(crate) fn shrink_to(&mut self, bytes_max: u64) {
-        while self.bytes() > bytes_max
+        while self.changes.bytes() > self.change_bytes_max(bytes_max)
             && let Some(version) = self.changes.oldest_version()
         {
             self.shortened_until = self.shortened_until.max(version);
             self.forget_first();
         }
+        self.held.shrink_to(bytes_max.saturating_sub(self.changes.bytes()).max(bytes_max / 2));
     }
 
     pub(crate) const fn shortened_until(&self) -> Version {
@@ -233,12 +251,15 @@ impl History {
 
     /// Forgets the oldest change. Returns the effort, in bytes.
     fn forget_first(&mut self) -> u64 {
-        let Some((version, bytes)) = self.changes.remove_oldest() else { return 0 };
+        let Some(((version, key), before)) = self.changes.remove_oldest() else { return 0 };
+        if let Some(before) = &before {
+            self.held.keep(&key, version, before);
+        }
         if !planted(Bug::HistoryDroppedEarly) {
             self.raise_horizons(version);
         }
 
-        let bytes = bytes.max(CHANGE_EFFORT_BYTES);
+        let bytes = entry_bytes(&key, before.as_ref()).max(CHANGE_EFFORT_BYTES);
         effort::spend(bytes);
         bytes
     }
@@ -347,6 +368,7 @@ impl History {
         right.horizons.insert(Bytes::new(), first);
 
         right.changes = self.changes.split_off(at, layout);
+        right.held = self.held.split_off(at, layout);
         right.has_needless = self.has_needless;
         right
     }
@@ -362,21 +384,31 @@ impl History {
         if self.horizons.len() > HORIZONS_MAX {
             self.horizons = Horizons::from([(Bytes::new(), self.horizon(&[], None))]);
         }
+        self.held.absorb(other.held);
         for ((version, key), before) in other.changes.into_all() {
             self.add(&key, version, before);
         }
     }
 
-    /// A copy of the newest changes, with this many bytes at most.
+    /// A copy of the newest changes, with this many bytes at most, and of as many bytes of held rows.
     pub(crate) fn newest(&self, bytes_max: u64) -> Self {
         let mut newest = Self { horizons: self.horizons.clone(), ..Self::new(self.last_change) };
-        for ((version, key), before) in self.changes.newest_first() {
-            if newest.bytes() + entry_bytes(key, before.as_ref()) > bytes_max {
-                newest.raise_horizons(*version);
-                break;
-            }
+        let mut changes = self.changes.newest_first().peekable();
+        while let Some(((version, key), before)) =
+            changes.next_if(|((_, key), before)| newest.bytes() + entry_bytes(key, before.as_ref()) <= bytes_max)
+        {
             newest.add(key, *version, before.clone());
         }
+        if let Some(((version, _), _)) = changes.peek() {
+            newest.raise_horizons(*version);
+        }
+
+        // The copy has forgotten the other changes, so its holds need their rows.
+        newest.held = self.held.clone();
+        for ((version, key), before) in changes.take_while(|_| !self.held.is_empty()) {
+            before.iter().for_each(|before| newest.held.keep(key, *version, before));
+        }
+        newest.held.shrink_to(bytes_max);
         newest
     }
 

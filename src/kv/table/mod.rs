@@ -16,6 +16,7 @@
 //! | `scrub` | compares the rows with their sums |
 //! | `changes` | the two indexes of a history, and how they are sorted for a split |
 //! | `history` | what has changed lately, for clients that watch keys |
+//! | `held_ranges` | the old rows that long scans need, and that the history has forgotten |
 //! | `removals` | which rows were removed last, for transactions that have read a range |
 //! | this one | [`Table`]: the tree, and all that has to follow its changes |
 
@@ -24,6 +25,7 @@ mod buffers;
 mod changes;
 mod compaction;
 mod ends;
+mod held_ranges;
 mod history;
 mod keys;
 mod leaf;
@@ -36,7 +38,9 @@ mod sums;
 mod tree;
 mod undo;
 
-pub use history::{Change, Position};
+pub use held_ranges::RangeHold;
+pub(super) use held_ranges::{HeldRanges, HeldRows, HoldId};
+pub use history::{Change, HISTORY_BYTES_MIN, Position};
 pub(super) use history::{Exported, History, Horizons, Recorded};
 pub use row::{Expiry, Row, RowRef};
 pub(super) use row::{PackedRow, StoredRow};
@@ -449,6 +453,13 @@ impl Table {
         if let Some(history) = self.history.take() {
             let bytes = history.bytes();
             self.garbage.keep_if_large(history, bytes);
+        }
+    }
+
+    /// Ends the holds of ranges whose time is over.
+    pub(super) fn expire_holds(&mut self, now: Version) {
+        if let Some(history) = &mut self.history {
+            history.held.expire(now, &mut self.garbage);
         }
     }
 

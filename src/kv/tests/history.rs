@@ -91,12 +91,12 @@ fn write_all(log: &mut Log, writes: Vec<Write>) -> Vec<Seen> {
     expected
 }
 
-fn reshape(store: &mut Store, change: Change) -> Option<Store> {
+pub(super) fn reshape(store: &mut Store, change: Change) -> Option<Store> {
     let (index, epoch) = (store.applied() + 1, store.epoch());
     store.reshape(index, TERM, &Reshape { epoch, term: TERM, change }).map(|child| child.store)
 }
 
-fn split(store: &mut Store, at: Bytes) -> Option<Store> {
+pub(super) fn split(store: &mut Store, at: Bytes) -> Option<Store> {
     let member = Replica { id: ReplicaId(1), node: NodeId(1) };
     let split = Split { at, child: PartitionId(9), members: vec![member], leader: ReplicaId(1), map_version: 7 };
     reshape(store, Change::Split(Box::new(split)))

@@ -53,7 +53,7 @@ impl Model {
                 }
                 Ok(effect)
             }
-            Op::Hold { .. } | Op::Release { .. } | Op::Close { .. } => Ok(Effect::Done),
+            Op::Hold { .. } | Op::HoldRange(_) | Op::Release { .. } | Op::Close { .. } => Ok(Effect::Done),
             Op::Etcd(_) => unreachable!("etcd's API has tests of its own"),
             Op::Step(_) | Op::Forget(_) => unreachable!("`protocol` is the model of transactions over partitions"),
         };

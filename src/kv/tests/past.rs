@@ -245,3 +245,112 @@ fn an_offset_that_skips_a_whole_range_announces_no_more_rows() {
     let (page, skipped) = log.store.scan_from(&spec, 2, None, |_| {}).unwrap();
     assert_eq!((skipped, page.count, page.more), (2, 0, false));
 }
+
+/// A partition with these rows, whose history forgets each change at once, and in which a scan holds all rows. Returns their time.
+fn held(layout: Layout, ops: Vec<Op>, reverse: bool) -> (Log, Version, Rows) {
+    let mut log = Log::new(layout, Span::all());
+    states(&mut log, ops, usize::MAX);
+    log.op(Op::Hold { id: 1, hold: Hold { window_ms: 0 } }).unwrap();
+
+    let at = log.store.last_version();
+    let hold = RangeHold { owner: 7, at, keys: Span::all(), reverse, until: version_at(START_MS + 1_000) };
+    log.op(Op::HoldRange(Box::new(hold))).unwrap();
+    let rows = rows(&log.store).into_iter().collect();
+    (log, at, rows)
+}
+
+fn resumed(store: Store) -> Log {
+    Log { index: store.applied(), store, now_ms: START_MS }
+}
+
+proptest! {
+    #[test]
+    fn held_rows_outlast_the_history_a_split_a_merge_and_a_snapshot(
+        (layout, _) in any_partition(),
+        phases in prop::array::uniform5(prop::collection::vec(any_op(), 0..15)),
+        (middle, rows_max, reverse, key) in (1..u64::MAX, 1..6_u64, any::<bool>(), any_key()),
+    ) {
+        let [before, first, left_ops, right_ops, during] = phases;
+        let (mut left, at, want) = held(layout, before, reverse);
+        states(&mut left, first, usize::MAX);
+
+        let middle = if layout == Layout::Ordered { "a".into() } else { position_of_token(middle) };
+        let mut right = resumed(history::split(&mut left.store, middle).unwrap());
+        let mut left = resumed(left.store);
+        states(&mut left, left_ops, usize::MAX);
+        states(&mut right, right_ops, usize::MAX);
+        history::reshape(&mut right.store, Change::Seal { map_version: 8 });
+        history::reshape(&mut left.store, Change::Absorb { state: right.store.export_with_history(u64::MAX) });
+
+        // Writes go on during the snapshot, and the restored replica gets them from the log.
+        let mut log = resumed(left.store);
+        log.store.freeze_with_history();
+        let mut frames = Vec::new();
+        for op in during.clone() {
+            frames.extend(log.store.freeze_next(30));
+            states(&mut log, vec![op], usize::MAX);
+        }
+        frames.extend(chunks(&mut log.store, 30));
+        let mut restored = resumed(restore(&frames).unwrap());
+        states(&mut restored, during, usize::MAX);
+
+        for store in [&log.store, &restored.store] {
+            let (got, _, is_exact) = read(store, (at, 0), rows_max, reverse);
+            prop_assert!(is_exact && without_ends(&got) == without_ends(&want), "{:?} {:?}", got, want);
+            let row = store.get_within(&key, Some(at), u64::MAX).unwrap().unwrap();
+            prop_assert_eq!(row.map(|row| row.version), want.get(&key).map(|row| row.version));
+
+            let spec = ScanSpec { rows_max, ..everything(Span::all()) };
+            let mut keys: Vec<_> = want.iter().map(|(key, row)| (key.clone(), row.version)).collect();
+            prop_assert_eq!(&select(store, &spec, Some(at), 1, None).unwrap().0[..], keys.get(1..).unwrap_or_default());
+            keys.dedup_by_key(|(key, _)| key.split_inclusive(|byte| *byte == b'a').next().map(<[u8]>::to_vec));
+            prop_assert_eq!(select(store, &spec, Some(at), 0, Grouping::new(b"", &"a".into()).as_ref()).unwrap().0, keys);
+        }
+    }
+
+    #[test]
+    fn a_narrowed_hold_has_the_rows_of_its_time_or_says_that_it_does_not(
+        (layout, _) in any_partition(),
+        phases in prop::array::uniform3(prop::collection::vec(any_op(), 0..20)),
+        (bytes_max, span, reverse) in (0..1_000_u64, any_span(), any::<bool>()),
+    ) {
+        let [before, first, second] = phases;
+        let (mut log, at, want) = held(layout, before, reverse);
+        states(&mut log, first, usize::MAX);
+        log.store.shrink_history(bytes_max);
+        prop_assert!(log.store.history_bytes() <= bytes_max);
+        states(&mut log, second, usize::MAX);
+
+        let in_span = want.iter().filter(|(key, _)| span.contains(key)).map(|(key, row)| (key.clone(), row.version));
+        match select(&log.store, &everything(span.clone()), Some(at), 0, None) {
+            Ok((got, _)) => prop_assert_eq!(got, in_span.collect::<Vec<_>>()),
+            Err(none) => prop_assert_eq!(none, NoRows::Forgotten),
+        }
+    }
+}
+
+#[test]
+fn a_hold_keeps_each_row_once_gives_up_the_first_rows_first_and_ends_unless_it_is_renewed() {
+    let key = |number: usize| Bytes::from(format!("{number:02}"));
+    let put_all = |value: &'static str| (0..100).map(|number| Op::Single(put(key(number), value))).collect();
+
+    for reverse in [false, true] {
+        let (mut log, at, _) = held(Layout::Ordered, put_all("old"), reverse);
+        states(&mut log, put_all("new"), usize::MAX);
+        let bytes = log.store.history_bytes();
+        states(&mut log, put_all("newer"), usize::MAX);
+        assert!(bytes > 0 && log.store.history_bytes() == bytes);
+
+        log.store.shrink_history(bytes / 2);
+        let has = |log: &Log, number| log.store.get_within(&key(number), Some(at), u64::MAX).is_ok();
+        assert_eq!([0, 49, 50, 99].map(|number| has(&log, number) == reverse), [true, true, false, false]);
+
+        let renewal = RangeHold { owner: 7, at, keys: Span::all(), reverse, until: version_at(START_MS + 5_000) };
+        log.op(Op::HoldRange(Box::new(renewal))).unwrap();
+        for (after_ms, is_held) in [(4_000, true), (6_000, false)] {
+            log.now_ms = START_MS + after_ms;
+            log.command(Vec::new());
+            assert_eq!((has(&log, 0) || has(&log, 99), log.store.history_bytes() > 0), (is_held, is_held));
+        }
+    }
+}

@@ -24,6 +24,8 @@ pub(crate) struct Hlc {
     last: AtomicU64,
     /// The highest version that a client has seen, of those that were ahead of the clock.
     ahead: AtomicU64,
+    /// The highest of all that clients have seen.
+    seen: AtomicU64,
 }
 
 impl Hlc {
@@ -32,7 +34,13 @@ impl Hlc {
     pub(crate) fn see(&self, version: Version, wall_ms: u64) {
         let wall_ms = wall_ms.min(WALL_MS_MAX);
         let highest = if version < version_at(wall_ms + 1) { &self.last } else { &self.ahead };
-        highest.fetch_max(version.min(version_at(wall_ms + AHEAD_MS_MAX)), Ordering::Relaxed);
+        let version = version.min(version_at(wall_ms + AHEAD_MS_MAX));
+        highest.fetch_max(version, Ordering::Relaxed);
+        self.seen.fetch_max(version, Ordering::Relaxed);
+    }
+
+    pub(crate) fn seen(&self) -> Version {
+        self.seen.load(Ordering::Relaxed)
     }
 
     /// A version that a client has seen, and that the next stamp may not pass.
@@ -53,7 +61,7 @@ impl Hlc {
     /// Forgets stamps and versions that lie far beyond `wall_ms`. They come from a clock that has been corrected since.
     pub(crate) fn forget_future(&self, wall_ms: u64) {
         let limit = first_stamp(wall_ms + 2 * AHEAD_MS_MAX);
-        for stamp in [&self.last, &self.ahead] {
+        for stamp in [&self.last, &self.ahead, &self.seen] {
             let _was_right = stamp.try_update(Ordering::Relaxed, Ordering::Relaxed, |at| (at > limit).then_some(0));
         }
     }

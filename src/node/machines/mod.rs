@@ -4,6 +4,7 @@ pub(crate) mod hold_users;
 pub(crate) mod lock_waits;
 pub(crate) mod pauses;
 pub(crate) mod prepare_queue;
+pub(crate) mod range_holds;
 mod trail;
 pub(crate) mod watchers;
 

@@ -9,7 +9,7 @@
 //!
 //! Invariant: a request that has registered before it looked at the partition's state misses no later change.
 
-use super::hold_users::ReadHolds;
+use super::{hold_users::ReadHolds, range_holds::RangeHolds};
 use bytes::Bytes;
 use meridian_base::key::{Span, Version, prefix_end, successor};
 use parking_lot::Mutex;
@@ -30,11 +30,18 @@ pub(crate) struct HoldUse {
     /// Held while a hold or a release is being written, so that each is written once.
     pub(crate) writing: tokio::sync::Mutex<()>,
     pub(crate) reads: Mutex<ReadHolds>,
+    /// Shared with the write queue.
+    pub(crate) ranges: Arc<RangeHolds>,
 }
 
 impl Default for HoldUse {
     fn default() -> Self {
-        Self { last: Mutex::new(Instant::now()), writing: tokio::sync::Mutex::default(), reads: Mutex::default() }
+        Self {
+            last: Mutex::new(Instant::now()),
+            writing: tokio::sync::Mutex::default(),
+            reads: Mutex::default(),
+            ranges: Arc::default(),
+        }
     }
 }
 

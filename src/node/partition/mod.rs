@@ -22,6 +22,7 @@ pub(crate) mod failing_reads;
 mod flight;
 mod gauges;
 pub(crate) mod lock_queues;
+mod own_writes;
 mod pausing;
 pub(crate) mod proposer;
 mod queue;
@@ -190,16 +191,18 @@ impl Partition {
         let admission = context.admission.for_partition(id);
         let reservations = Arc::<Reservations>::default();
         let lock_queues = Arc::<LockQueues>::default();
+        let hold_use = HoldUse::default();
         let queue = WriteQueue::new(
             group.clone(),
             context.clone(),
             Arc::clone(&reservations),
             Arc::clone(&lock_queues),
             Arc::clone(&lock_waits),
+            Arc::clone(&hold_use.ranges),
             admission.clone(),
         );
         let counters = TrafficCounters::default();
-        let (hold_use, operator_merges_until, needs_full_members) = Default::default();
+        let (operator_merges_until, needs_full_members) = Default::default();
         Arc::new(Self {
             id,
             known_from,

@@ -16,12 +16,13 @@ use super::{
 };
 use crate::{
     limits::admission::{PartitionAdmission, QUEUE_MAX},
-    machines::{PartitionMachine, lock_waits::LockWaits},
+    machines::{PartitionMachine, lock_waits::LockWaits, range_holds::RangeHolds},
 };
 use bytes::Bytes;
 use meridian_base::{
     error::{Error, ErrorKind, Outcome},
     invariant,
+    key::Version,
 };
 use meridian_env as env;
 use meridian_kv as kv;
@@ -50,6 +51,7 @@ pub(super) struct WriteQueue {
     reservations: Arc<Reservations>,
     lock_queues: Arc<LockQueues>,
     lock_waits: Arc<LockWaits>,
+    range_holds: Arc<RangeHolds>,
     admission: PartitionAdmission,
     /// See [`super::Partition::set_expiring`].
     pub(super) is_expiring: AtomicBool,
@@ -107,6 +109,7 @@ impl WriteQueue {
         reservations: Arc<Reservations>,
         lock_queues: Arc<LockQueues>,
         lock_waits: Arc<LockWaits>,
+        range_holds: Arc<RangeHolds>,
         admission: PartitionAdmission,
     ) -> Arc<Self> {
         Arc::new(Self {
@@ -115,6 +118,7 @@ impl WriteQueue {
             reservations,
             lock_queues,
             lock_waits,
+            range_holds,
             admission,
             is_expiring: AtomicBool::new(false),
             state: Mutex::default(),
@@ -332,14 +336,36 @@ impl WriteQueue {
                 number
             };
 
-            let command = kv::Command { stamp: self.context.time.stamp(), writes };
-            let queue = Arc::downgrade(self);
-            self.group.propose(self.encode(&command), move |result| {
-                if let Some(queue) = queue.upgrade() {
-                    queue.end(number, &command.writes, result);
-                }
-            });
+            self.propose(number, writes);
         }
+    }
+
+    /// Proposes the entry with this number.
+    fn propose(self: &Arc<Self>, number: u64, mut writes: Vec<kv::Write>) {
+        let stamp = self.stamp_for(&writes);
+        let of_callers = writes.len();
+        if self.range_holds.has_unwritten() {
+            self.range_holds.append_to(&mut writes);
+        }
+
+        let command = kv::Command { stamp, writes };
+        let queue = Arc::downgrade(self);
+        self.group.propose(self.encode(&command), move |mut result| {
+            let Some(queue) = queue.upgrade() else { return };
+            let (writes, holds) = command.writes.split_at(of_callers);
+            match &mut result {
+                Ok((_, replies)) => replies.truncate(of_callers),
+                Err(_) => queue.range_holds.take_back(holds),
+            }
+            queue.end(number, writes, result);
+        });
+    }
+
+    /// An entry that only closes a time must not pass it. Otherwise quiet partitions would overtake each other at each snapshot.
+    fn stamp_for(&self, writes: &[kv::Write]) -> Version {
+        let until = |write: &kv::Write| if let kv::Op::Close { until } = write.op { Some(until) } else { None };
+        let closed = writes.iter().try_fold(0, |latest: Version, write| Some(latest.max(until(write)?)));
+        self.context.time.stamp().min(closed.unwrap_or(Version::MAX))
     }
 
     /// Encodes a command with the quota of expired rows that it may remove.

@@ -442,6 +442,8 @@ pub(crate) async fn propose(node: &Node, map: &Map, id: PartitionId) {
     };
     points::pass(Point::SplitProposing, id).await;
     let deadline = Instant::now() + ENTRY_DEADLINE;
+    // The child learns only from the log which scans need its rows.
+    here.write_range_holds(deadline).await;
     if let Err(error) = here.group().write(reshape.encode(), deadline).await {
         tracing::info!(partition = %id, ?error, "a split was not decided yet");
         return;

@@ -70,7 +70,7 @@ pub(crate) async fn run(node: Weak<Node>) {
         this.admission.memory.note_strain(is_strained(&this, &partners.nodes), loading.is_catching_up(&this));
         memory.look(&this, &census, &examined);
         retention::release_unused(&examined);
-        super::read_holds::release_unused(&this, &examined);
+        super::read_holds::follow_users(&this, &examined);
         retention::follow_settings(&map, &examined);
         watch_followers(&this, &examined, &mut followers);
         watch_others(&this, &map, &partners.nodes, &followers, &census);

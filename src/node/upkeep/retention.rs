@@ -17,7 +17,6 @@
 
 use super::census::{Census, SLEEPERS_EVERY};
 use crate::{Node, Partition, clock::hlc::AHEAD_MS_MAX, machines::PartitionMachine};
-use futures_util::future::BoxFuture;
 use meridian_base::{
     error::{Error, ErrorKind},
     key::{VERSION_COUNTER_BITS, Version},
@@ -27,7 +26,7 @@ use meridian_env as env;
 use meridian_kv as kv;
 use meridian_placement::Map;
 use std::{sync::Arc, time::Duration};
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 
 /// The hold that all watchers of a partition share.
 const WATCH_HOLD: u64 = 1;
@@ -37,8 +36,8 @@ const KEYSPACE_HOLD: u64 = 2;
 const UNUSED_MAX: Duration = Duration::from_secs(600);
 /// Most time to write a release.
 const RELEASE_DEADLINE: Duration = Duration::from_secs(5);
-/// Each replica may remember this many bytes of changes, however many replicas there are. Twice the largest batch.
-pub(crate) const SHARE_MIN: u64 = 4 << 20;
+/// Each replica may remember this many bytes of changes, however many replicas there are.
+pub(crate) const SHARE_MIN: u64 = kv::HISTORY_BYTES_MIN;
 
 fn has_hold(machine: &PartitionMachine) -> bool {
     machine.store().hold(WATCH_HOLD).is_some()
@@ -65,32 +64,53 @@ pub async fn hold(node: &Node, partition: &Partition, deadline: Instant) -> Resu
         return Ok(());
     }
     let hold = kv::Hold { window_ms: node.admission.watch_window_ms() };
-    write(partition, kv::Op::Hold { id: WATCH_HOLD, hold }, deadline).await
+    partition.write_own(kv::Op::Hold { id: WATCH_HOLD, hold }, deadline).await
 }
 
 /// Raises the time of a partition. Afterwards only the transactions that are open can change rows at that time or before.
 ///
+/// A reader must not push a partition into the future, so this first waits until the time has come. A time that another partition
+/// is known to have reached counts as come, so that reads work after a wrong clock has raised its versions.
+///
 /// # Errors
-/// As a write. `NOT_LEADER` if this replica has not reached the time and does not lead. `TOO_STALE` if the time has not come:
-/// a read must not push a partition into the future. A time that another partition has reached counts as come, so that
-/// snapshots and backups work after a wrong clock has raised its versions.
+/// As [`close_at_once`]. `TOO_STALE` if the time lies more than a second ahead.
 pub async fn close(node: &Node, partition: &Partition, until: Version, deadline: Instant) -> Result<(), Error> {
-    let is_closed = || partition.group().read(|machine, _| machine.store().last_version()) >= until;
-    if is_closed() || planted(Bug::TimeNotClosed) {
+    if is_closed(partition, until) || planted(Bug::TimeNotClosed) && !partition.group().is_leader() {
         return Ok(());
     }
     partition.wait_for_clock(deadline).await?;
-    let until_ms = until >> VERSION_COUNTER_BITS;
+
+    // The version right after one that a partition has reached counts as come, too.
+    let until_ms = (until - 1) >> VERSION_COUNTER_BITS;
     let ahead_ms = until_ms.saturating_sub(node.now_ms());
-    if ahead_ms > AHEAD_MS_MAX && until_ms > node.conditions.latest_partition_ms() {
-        let message = format!("the time of the read lies {ahead_ms} ms in the future, by the clock of {}", node.id());
-        return Err(
-            Error::new(ErrorKind::TooStale, message).with("next", "choose an earlier time, or set the clocks right")
-        );
+    if ahead_ms > 0 && until_ms > node.conditions.latest_partition_ms() {
+        let wait = Duration::from_millis(ahead_ms);
+        if ahead_ms > AHEAD_MS_MAX || Instant::now() + wait > deadline {
+            let message =
+                format!("the time of the read lies {ahead_ms} ms in the future, by the clock of {}", node.id());
+            return Err(Error::new(ErrorKind::TooStale, message)
+                .with("next", "choose an earlier time, or set the clocks right"));
+        }
+        sleep(wait).await;
+    }
+    close_at_once(partition, until, deadline).await
+}
+
+/// As [`close`], for a time that another partition has reached. Only nodes may ask for this.
+///
+/// # Errors
+/// As a write. `NOT_LEADER` if this replica has not reached the time and does not lead.
+pub async fn close_at_once(partition: &Partition, until: Version, deadline: Instant) -> Result<(), Error> {
+    if is_closed(partition, until) {
+        return Ok(());
     }
     let late = |_| Error::new(ErrorKind::DeadlineExceeded, "the deadline passed before the partition reached the time");
     let _writing = timeout_at(deadline, partition.hold_use.writing.lock()).await.map_err(late)?;
-    if is_closed() { Ok(()) } else { write(partition, kv::Op::Close { until }, deadline).await }
+    if is_closed(partition, until) { Ok(()) } else { partition.write_own(kv::Op::Close { until }, deadline).await }
+}
+
+fn is_closed(partition: &Partition, until: Version) -> bool {
+    partition.group().read(|machine, _| machine.store().last_version()) >= until
 }
 
 /// Lets each partition that this node leads remember as much as the setting of its keyspace says.
@@ -106,23 +126,9 @@ pub(crate) fn follow_settings(map: &Map, partitions: &[Arc<Partition>]) {
             // The next call tries again.
             let Ok(_writing) = partition.hold_use.writing.try_lock() else { return };
             let op = wanted.map_or(kv::Op::Release { id }, |hold| kv::Op::Hold { id, hold });
-            let _failed = write(&partition, op, Instant::now() + RELEASE_DEADLINE).await;
+            let _failed = partition.write_own(op, Instant::now() + RELEASE_DEADLINE).await;
         });
     }
-}
-
-#[inline(never)]
-pub(super) fn write(partition: &Partition, op: kv::Op, deadline: Instant) -> BoxFuture<'_, Result<(), Error>> {
-    Box::pin(async move {
-        let write = kv::Write { session: None, op };
-        let mut permit = partition.write_permit(deadline);
-        permit.admit(&write, 0)?;
-        let written = partition.write_all(vec![write], permit).await;
-        for result in written {
-            result?.reply.answer.map_err(Error::from)?;
-        }
-        Ok(())
-    })
 }
 
 /// Releases the holds of the partitions that this node leads and that nobody watches any more.
@@ -140,7 +146,7 @@ pub(crate) fn release_unused(partitions: &[Arc<Partition>]) {
             env::spawn(async move {
                 let _writing = partition.hold_use.writing.lock().await;
                 let released = kv::Op::Release { id: WATCH_HOLD };
-                if let Err(error) = write(&partition, released, Instant::now() + RELEASE_DEADLINE).await {
+                if let Err(error) = partition.write_own(released, Instant::now() + RELEASE_DEADLINE).await {
                     tracing::debug!(partition = %partition.id, %error, "the hold for watchers is not released yet");
                 }
             });

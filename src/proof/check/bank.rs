@@ -7,8 +7,7 @@
 //!   checked like scans;
 //! * a count of one moment must have as many rows as were loaded. Batches move rows of an index, and keep their number. The
 //!   workload also counts with offsets and with lists of folders;
-//! * there must be a linearization of all batches, strong scans and strong reads. A scan [at a time](Moment::AtTime) takes
-//!   part with each of its rows, because clocks decide the order of batches for different accounts in it.
+//! * there must be a linearization of all batches, strong scans, strong reads and snapshots.
 //!
 //! The accounts are the keys that got a balance in the load phase. A balance is `AMOUNT` or `AMOUNT#TEXT`. The text can
 //! make values unique, so that the last check finds more.
@@ -16,7 +15,7 @@
 use super::{
     CheckResult, Findings,
     linear::CONFIGURATIONS_MAX,
-    ops::{History, KeyOp, Op, Outcome},
+    ops::{History, KeyOp, Op, Outcome, text},
     scans::{Scan, scans},
     search::{Entry, Role, SearchResult, search},
 };
@@ -24,6 +23,7 @@ use crate::{
     history::{Moment, Phase},
     operation::INDEX_VALUE,
 };
+use serde_json::Value as Json;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The value of an account. None if the row is absent.
@@ -149,7 +149,6 @@ fn check_scan(scan: &Scan<'_>, accounts: &BTreeMap<&str, i64>, total: i64, loade
         }
         None => {
             findings.count("scans of one moment", 1);
-            findings.count("scans at a time", u64::from(scan.op.moment() == Some(Moment::AtTime)));
             if sum != total {
                 let what = format!("the accounts of a scan add up to {sum} and not to {total}");
                 findings.violation("broken-sum", None, what, &events);
@@ -173,6 +172,12 @@ fn check_order(history: &History<'_>, scans: &[Scan<'_>], accounts: &BTreeMap<&s
             entries.extend(entry(&scan.op, Transfer { read: read.to_vec(), written: Vec::new() }));
         }
     }
+    for snapshot in history.ops.iter().filter(|op| op.f() == "snapshot" && op.moment() == Some(Moment::One)) {
+        let rows = snapshot.completion.and_then(|done| done.value["rows"].as_array()).into_iter().flatten();
+        let balance = |row: &Json| Some((*numbers.get(row[0].as_str()?)?, text(&row[1])));
+        entries.extend(entry(snapshot, Transfer { read: rows.filter_map(balance).collect(), written: Vec::new() }));
+    }
+
     // The search knows states by their number.
     let mut states: Vec<Vec<Balance>> = vec![vec![None; numbers.len()]];
     let mut numbers_of_states: BTreeMap<Vec<Balance>, i64> = BTreeMap::from([(states[0].clone(), 0)]);

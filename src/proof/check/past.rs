@@ -1,5 +1,5 @@
-//! Checks snapshots and backups: each has exactly the writes up to its time, and that time includes all that was acknowledged
-//! before it began.
+//! Checks snapshots and backups: each has exactly the writes up to its time, that time includes all that was acknowledged
+//! before it began, and it has no write that took effect after one that it lacks.
 //!
 //! Every value is written once, and acknowledged writes have their versions. A write with an unknown outcome may have any
 //! version.
@@ -8,6 +8,7 @@ use super::{
     CheckResult, Findings, History,
     ops::{Op, Outcome, shown, text},
 };
+use crate::history::Moment;
 use serde_json::Value as Json;
 use std::collections::BTreeMap;
 
@@ -16,6 +17,8 @@ use std::collections::BTreeMap;
 struct Writes<'a> {
     acknowledged: BTreeMap<u64, (Option<String>, Op<'a>)>,
     unknown: Vec<(Option<String>, Op<'a>)>,
+    /// By version: the last strong read that has found it.
+    last_reads: BTreeMap<u64, Op<'a>>,
 }
 
 /// Checks the reads at a time.
@@ -42,6 +45,13 @@ fn check(history: &History<'_>, f: &str) -> Findings {
             _ => writes.unknown.push(write),
         }
     }
+    for op in history.ops.iter().filter(|op| op.f() == "read" && op.outcome() == Outcome::Ok && op.is_strong()) {
+        if let Some((writes, version)) = op.invoke.key.as_deref().and_then(|key| keys.get_mut(key)).zip(op.version()) {
+            let last = writes.last_reads.entry(version).or_insert(*op);
+            *last = std::cmp::max_by_key(*last, *op, Op::call);
+        }
+    }
+
     for op in history.ops.iter().filter(|op| op.f() == f) {
         findings.count("attempts", 1);
         let Some(done) = op.completion else { continue };
@@ -65,8 +75,30 @@ fn check(history: &History<'_>, f: &str) -> Findings {
         for (key, writes) in &keys {
             check_key((op, at), key, rows.remove(key).unwrap_or_default(), writes, &mut findings);
         }
+        if op.moment() != Some(Moment::Several) {
+            check_order((op, at), &keys, &mut findings);
+        }
     }
     findings
+}
+
+/// Checks that the writes up to the time `at` were all writes at some moment.
+fn check_order((op, at): (&Op<'_>, u64), keys: &BTreeMap<&str, Writes<'_>>, findings: &mut Findings) {
+    // A write takes effect after its call, and after the call of each read that has found an older row.
+    let before_included = keys.values().filter_map(|writes| {
+        let (version, (_, write)) = writes.acknowledged.range(..=at).next_back()?;
+        writes.last_reads.range(..version).map(|(_, read)| read).chain([write]).max_by_key(|op| op.call())
+    });
+    let later = keys.values().filter_map(|writes| writes.acknowledged.range(at.saturating_add(1)..).next());
+    let lacking = later.map(|(_, (_, write))| write).min_by_key(|write| write.ret());
+
+    if let Some((witness, lacking)) = before_included.max_by_key(|op| op.call()).zip(lacking)
+        && lacking.ret() < witness.call()
+    {
+        let what = format!("the {} of the time {at} has a write, and lacks one that had ended before", op.f());
+        let events = [lacking.events(), witness.events(), op.events()].concat();
+        findings.violation(&format!("reversed-{}", op.f()), None, what, &events);
+    }
 }
 
 fn version(value: &Json) -> Option<u64> {

@@ -417,7 +417,7 @@ impl Client {
             gateway = self.draw_gateway();
         };
         let kvs = rows.iter().map(|row| json!([text(&row.key), self.value_of(&row.value)])).collect::<Json>();
-        let moment = moment_of(&reads, pages.len());
+        let moment = moment_of(&reads, pages.len(), self.settings.has_old_nodes);
         event.kind = Kind::Ok;
         event.value = json!({"kvs": kvs, "more": more, "pages": pages, "states": states_of(&reads), "moment": moment});
     }

@@ -213,6 +213,8 @@ pub struct Settings {
     pub separate: f64,
     /// Whether scans may have an offset or a delimiter.
     pub positions: bool,
+    /// Whether nodes of release 0.8 answer, too. Their reads of several partitions need not be one moment.
+    pub has_old_nodes: bool,
     /// The seed of all random choices.
     pub seed: u64,
     /// The folder for the backups of the workload `history`. `None`: they stay in memory.
@@ -244,6 +246,7 @@ impl Settings {
             across: 0.0,
             separate: 0.0,
             positions: false,
+            has_old_nodes: false,
             seed,
             backups: None,
         }

@@ -2,17 +2,18 @@
 //!
 //! | way | in the history |
 //! |---|---|
-//! | a page, a get of many keys, a scan of many pages with `snapshot` | a `scan` of one page |
+//! | a page, a get of many keys, a scan of many pages as an iterator or with `snapshot` | a `scan` of one page |
 //! | a page after an offset, a list of folders | a `count` |
+//! | a page at a time that may not have come | nothing |
 
-use super::client::Client;
+use super::{Settings, client::Client};
 use crate::{
     gateway::Gateway,
     history::Moment,
     operation::{moment_of, read_options},
 };
 use bytes::Bytes;
-use meridian_base::error::Error;
+use meridian_base::{error::Error, key::version_at};
 use meridian_proto::{
     op::{self, Answer, Op},
     v1,
@@ -24,6 +25,8 @@ use tokio::time::{Instant, sleep};
 
 /// Others write for this long between two pages of a snapshot.
 const PAGE_PAUSE: Duration = Duration::from_millis(5);
+/// A read of the future is this far ahead at most. Its client waits for as long.
+const FUTURE_MS_MAX: u64 = 200;
 /// Only the key of a row in the index has it, near its end. So each row is a folder of its own.
 const DELIMITER: &str = "=";
 
@@ -32,13 +35,16 @@ enum Way {
     Page,
     ManyKeys,
     Snapshot,
+    Iterator,
+    /// Promises nothing, but must not disturb the others.
+    Future,
     Offset,
     Folders,
 }
 
 /// Lets a client read all accounts, or count all rows.
 pub(super) async fn read(client: &mut Client, accounts: &[String]) {
-    let mut ways = vec![Way::Page, Way::ManyKeys, Way::Snapshot];
+    let mut ways = vec![Way::Page, Way::ManyKeys, Way::Snapshot, Way::Iterator, Way::Future];
     if client.settings().positions {
         ways.extend([Way::Offset, Way::Folders]);
     }
@@ -52,7 +58,8 @@ pub(super) async fn read(client: &mut Client, accounts: &[String]) {
         v1::ScanRequest { keyspace: client.settings().keyspace.clone(), options: Some(options), ..Default::default() };
     scan.set_order(if client.rng.random() { v1::Order::Descending } else { v1::Order::Ascending });
     let some_rows = client.rng.random_range(1..accounts.len() as u32 * 2);
-    let reader = Reader { gateway: client.any_gateway(), deadline: client.settings().deadline };
+    let &Settings { deadline, has_old_nodes, .. } = client.settings();
+    let reader = Reader { gateway: client.any_gateway(), deadline, has_old_nodes };
 
     match way {
         Way::Page => client.observe("scan", Box::pin(reader.scan(scan))).await,
@@ -61,6 +68,15 @@ pub(super) async fn read(client: &mut Client, accounts: &[String]) {
             scan.page_rows = some_rows;
             scan.options.get_or_insert_default().snapshot = true;
             client.observe("scan", Box::pin(reader.scan(scan))).await;
+        }
+        Way::Iterator => {
+            scan.page_rows = some_rows;
+            scan.iterator = client.rng.random_range(1..=u64::MAX);
+            client.observe("scan", Box::pin(reader.scan(scan))).await;
+        }
+        Way::Future => {
+            let ahead_ms = client.rng.random_range(1..FUTURE_MS_MAX);
+            let _unjudged = Box::pin(reader.read_future(scan, ahead_ms)).await;
         }
         Way::Offset => {
             scan.offset = some_rows.into();
@@ -76,6 +92,7 @@ pub(super) async fn read(client: &mut Client, accounts: &[String]) {
 struct Reader {
     gateway: Arc<dyn Gateway>,
     deadline: Duration,
+    has_old_nodes: bool,
 }
 
 impl Reader {
@@ -85,7 +102,7 @@ impl Reader {
 
     /// Returns the rows of all pages.
     async fn pages(&self, mut scan: v1::ScanRequest) -> Result<(Vec<v1::Row>, Moment), Error> {
-        let is_snapshot = scan.options.as_ref().is_some_and(|options| options.snapshot);
+        let is_one_answer = scan.iterator != 0 || scan.options.as_ref().is_some_and(|options| options.snapshot);
         let mut rows = Vec::new();
         let mut reads = Vec::new();
         let mut pages = 0;
@@ -96,9 +113,14 @@ impl Reader {
             pages += 1;
 
             if page.next_page_token.is_empty() {
-                let is_at_a_time = is_snapshot && reads.iter().any(|read| read.moment != 0);
-                let moment = moment_of(&reads, if is_snapshot { 1 } else { pages });
-                return Ok((rows, if is_at_a_time { Moment::AtTime } else { moment }));
+                // A node of release 0.8 knows no iterators, so it names no moment for their pages.
+                let is_of_new_nodes = scan.moment != 0 && reads.iter().all(|read| read.moment == scan.moment);
+                let has_old_nodes = self.has_old_nodes && !is_of_new_nodes;
+                let is_whole = is_one_answer && !has_old_nodes;
+                return Ok((rows, moment_of(&reads, if is_whole { 1 } else { pages }, has_old_nodes)));
+            }
+            if scan.iterator != 0 {
+                scan.moment = reads.first().map_or(0, |read| read.moment);
             }
             scan.page_token = page.next_page_token;
             sleep(PAGE_PAUSE).await;
@@ -108,6 +130,15 @@ impl Reader {
     async fn scan(&self, scan: v1::ScanRequest) -> Result<Json, Error> {
         let (rows, moment) = self.pages(scan).await?;
         Ok(as_scan(&rows, moment))
+    }
+
+    /// Reads the first row, and then its partition some time after the version of that row.
+    async fn read_future(&self, scan: v1::ScanRequest, ahead_ms: u64) -> Result<(), Error> {
+        let first = v1::ScanRequest { limit: Some(1), ..scan };
+        let at = self.pages(first.clone()).await?.0.first().map_or(1, |row| row.version + version_at(ahead_ms));
+        self.pages(v1::ScanRequest { options: Some(v1::ReadOptions { at, ..Default::default() }), ..first })
+            .await
+            .map(drop)
     }
 
     async fn count(&self, scan: v1::ScanRequest) -> Result<Json, Error> {
@@ -123,7 +154,7 @@ impl Reader {
 
         let reads: Vec<v1::ReadInfo> = reply.items.iter().filter_map(|item| item.read.clone()).collect();
         let rows: Vec<v1::Row> = reply.items.into_iter().filter_map(|item| item.row).collect();
-        Ok(as_scan(&rows, moment_of(&reads, 1)))
+        Ok(as_scan(&rows, moment_of(&reads, 1, self.has_old_nodes)))
     }
 }
 

@@ -53,15 +53,15 @@ pub struct ReadOptions {
     /// With `lock_waiter`: the last `ReadInfo.waits_since` other than 0. It keeps the waiter's place, also at a new leader.
     #[prost(fixed64, tag = "10")]
     pub waits_since: u64,
-    /// For scans, counts and `BatchGet`: the whole read shows one moment, or it fails. That includes all pages of a scan, which
-    /// must end within five minutes. It has every write that was acknowledged before, at any `consistency`.
+    /// For scans, counts and `BatchGet`: the whole read shows one moment, or it fails. That includes all pages of a scan, whose
+    /// tokens then have that moment, and work for four minutes after the latest page. It has every write that was acknowledged before, at any `consistency`.
     #[prost(bool, tag = "11")]
     pub snapshot: bool,
     /// For LINEARIZABLE and LEASE: read each partition at a moment of its own. That saves a round trip, but an answer can miss a
     /// row that moves, or have it twice.
     #[prost(bool, tag = "12")]
     pub separate_moments: bool,
-    /// For nodes and the client library, with `BatchGetRequest.verify`: the leader keeps the history from now on, and confirms that
+    /// For nodes and libraries of release 0.8, with `BatchGetRequest.verify`: the leader keeps the history from now on, and confirms that
     /// with `ReadInfo.is_reserved`. 1: for some seconds. A higher, random number: until it is sent with `release`.
     #[prost(fixed64, tag = "13")]
     pub hold_for: u64,
@@ -122,7 +122,7 @@ pub struct ReadInfo {
     /// levels, with `separate_moments` or `SKIP`, and in a degraded answer.
     #[prost(bool, tag = "16")]
     pub one_moment: bool,
-    /// With `one_moment`: the time at which `ReadOptions.snapshot` reads a scan of several pages. Otherwise 0.
+    /// With `one_moment`: the time at which all pages of a scan are read, if it has several. Otherwise 0.
     #[prost(fixed64, tag = "17")]
     pub moment: u64,
 }
@@ -519,6 +519,9 @@ pub struct BatchGetRequest {
     /// answer is `BatchGetReply.verified`. Programs call `Kv.Transact` without writes.
     #[prost(message, optional, tag = "6")]
     pub verify: ::core::option::Option<TransactRequest>,
+    /// For rows that need several answers: the moment of all, from a scan of their range with HOLD_ACTION_OPEN. 0: the present.
+    #[prost(fixed64, tag = "7")]
+    pub moment: u64,
 }
 /// Many rows.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -921,8 +924,8 @@ pub struct DeleteRangeReply {
 }
 /// Reads the rows of a range, page by page.
 ///
-/// At LINEARIZABLE and LEASE, each page shows one moment, unless it has SKIP or `with_checks`. With `ReadOptions.snapshot`, all
-/// pages show the same one.
+/// At LINEARIZABLE and LEASE, each page shows one moment, unless it has SKIP or `with_checks`. With `iterator` or
+/// `ReadOptions.snapshot`, all pages show the same one.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ScanRequest {
     /// Name of the keyspace. Empty: `default`.
@@ -996,6 +999,17 @@ pub struct ScanRequest {
     /// filled. That page has a `next_page_token`, with which the client continues at a node that has the rows.
     #[prost(bool, tag = "18")]
     pub hands_over: bool,
+    /// A random number, the same for all pages of one loop over the rows. If each page would show one moment, then all show the
+    /// same one. Send the `ReadInfo.moment` of the first page as `moment` with the later ones. The page tokens do not have that
+    /// moment, so they continue the scan at any later time. 0: each page is a read of its own.
+    #[prost(fixed64, tag = "19")]
+    pub iterator: u64,
+    /// The time of the later pages of an `iterator`. 0: choose one, if the rows need several pages.
+    #[prost(fixed64, tag = "20")]
+    pub moment: u64,
+    /// Reads no rows, and changes the hold by which partitions keep the rows of the `moment`, or those of a snapshot in `page_token`.
+    #[prost(enumeration = "HoldAction", tag = "21")]
+    pub hold: i32,
 }
 /// The rows of a page, as one message that is sent as bytes.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1163,6 +1177,25 @@ pub struct ChangesQuery {
     /// leader writes it to the log. 0: wait only for changes.
     #[prost(fixed64, tag = "5")]
     pub until: u64,
+    /// Set if a scan asks, and no watcher. The partition then keeps its changes only for that scan.
+    #[prost(message, optional, tag = "6")]
+    pub hold: ::core::option::Option<ScanHold>,
+}
+/// A scan that needs the rows of a partition as they are at its moment.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ScanHold {
+    /// A random number of the scan, at least 2.
+    #[prost(fixed64, tag = "1")]
+    pub owner: u64,
+    /// Its moment. 0: not chosen yet.
+    #[prost(fixed64, tag = "2")]
+    pub at: u64,
+    /// Whether it begins at the highest key.
+    #[prost(bool, tag = "3")]
+    pub descending: bool,
+    /// Ends the hold. Otherwise it is begun or renewed.
+    #[prost(bool, tag = "4")]
+    pub release: bool,
 }
 /// Up to where the changes of a partition were returned.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1220,11 +1253,34 @@ pub struct CountReply {
     pub covered: ::core::option::Option<Covered>,
 }
 /// Opens a snapshot.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SnapshotRequest {
     /// Names of the keyspaces, at least one. The user needs the right to read all their rows.
     #[prost(string, repeated, tag = "1")]
     pub keyspaces: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Only find a time that has every write that was acknowledged before. That pauses no writer. But as with any named time, the
+    /// rows may have a write and lack an earlier one of another partition.
+    #[prost(bool, tag = "2")]
+    pub any_time: bool,
+    /// For backups: positions whose partitions are not asked, and which must not be read at the time.
+    #[prost(message, repeated, tag = "3")]
+    pub left_out: ::prost::alloc::vec::Vec<LeftOut>,
+    /// For backups: the time is at least this version. As for a read, it must not lie in the future.
+    #[prost(fixed64, tag = "4")]
+    pub not_before: u64,
+}
+/// Positions of a keyspace that a snapshot leaves out.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LeftOut {
+    /// Id of the keyspace.
+    #[prost(uint64, tag = "1")]
+    pub keyspace: u64,
+    /// The first position.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub start: ::prost::bytes::Bytes,
+    /// The first position behind them. Left out: none.
+    #[prost(bytes = "bytes", optional, tag = "3")]
+    pub end: ::core::option::Option<::prost::bytes::Bytes>,
 }
 /// A snapshot.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1232,6 +1288,9 @@ pub struct SnapshotReply {
     /// Its time, for `ReadOptions.at`.
     #[prost(fixed64, tag = "1")]
     pub at: u64,
+    /// Whether the rows of that time are a state that the keyspaces had during the call. False with `any_time`.
+    #[prost(bool, tag = "2")]
+    pub one_moment: bool,
 }
 /// Opens a write session.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1472,6 +1531,44 @@ impl OnPartitionFailure {
             "ON_PARTITION_FAILURE_UNSPECIFIED" => Some(Self::Unspecified),
             "ON_PARTITION_FAILURE_FAIL" => Some(Self::Fail),
             "ON_PARTITION_FAILURE_SKIP" => Some(Self::Skip),
+            _ => None,
+        }
+    }
+}
+/// What to do with the hold of a scan. A hold ends with the last page, or five minutes after its last renewal.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum HoldAction {
+    /// Nothing: read a page.
+    Unspecified = 0,
+    /// Keep the rows behind `page_token` for five more minutes. Send this once a minute.
+    Renew = 1,
+    /// End the hold, because no further page will be read.
+    Release = 2,
+    /// Choose a moment for the range, hold it for `iterator`, and return it as `ReadInfo.moment`. There is no such answer if the
+    /// options promise no moment.
+    Open = 3,
+}
+impl HoldAction {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "HOLD_ACTION_UNSPECIFIED",
+            Self::Renew => "HOLD_ACTION_RENEW",
+            Self::Release => "HOLD_ACTION_RELEASE",
+            Self::Open => "HOLD_ACTION_OPEN",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "HOLD_ACTION_UNSPECIFIED" => Some(Self::Unspecified),
+            "HOLD_ACTION_RENEW" => Some(Self::Renew),
+            "HOLD_ACTION_RELEASE" => Some(Self::Release),
+            "HOLD_ACTION_OPEN" => Some(Self::Open),
             _ => None,
         }
     }
@@ -1777,7 +1874,8 @@ pub mod kv_client {
             req.extensions_mut().insert(GrpcMethod::new("meridian.v1.Kv", "Scan"));
             self.inner.unary(req, path, codec).await
         }
-        /// Reads all rows of a range, and sends them page by page.
+        /// Reads all rows of a range, and sends them page by page. At LINEARIZABLE and LEASE, all pages show one moment, as with
+        /// `ScanRequest.iterator`.
         pub async fn scan_stream(
             &mut self,
             request: impl tonic::IntoRequest<super::ScanRequest>,
@@ -1843,8 +1941,8 @@ pub mod kv_client {
             req.extensions_mut().insert(GrpcMethod::new("meridian.v1.Kv", "WatchRows"));
             self.inner.server_streaming(req, path, codec).await
         }
-        /// Finds a time at which all rows of some keyspaces can be read, for five minutes: set it as `ReadOptions.at`. It has every
-        /// write that was acknowledged before. Nothing needs to be closed.
+        /// Finds a time at which all rows of some keyspaces can be read, for five minutes: set it as `ReadOptions.at`. It shows a
+        /// state that they had during the call. Nothing needs to be closed.
         pub async fn snapshot(
             &mut self,
             request: impl tonic::IntoRequest<super::SnapshotRequest>,
@@ -2137,7 +2235,7 @@ pub struct ListEndpointsReply {
     /// another cluster then refuses the call with CLUSTER_MISMATCH.
     #[prost(string, tag = "4")]
     pub cluster_id: ::prost::alloc::string::String,
-    /// The feature level of the cluster. A client must not read or write below level 8: nodes could ignore fields of this API.
+    /// The feature level of the cluster. A client must not read or write below level 9: nodes could ignore fields of this API.
     #[prost(uint32, tag = "5")]
     pub feature_level: u32,
 }

@@ -39,4 +39,7 @@ pub struct EndPause {
     /// The log index in that answer. The rows must be unchanged from there on.
     #[prost(uint64, tag = "3")]
     pub from: u64,
+    /// For a snapshot: its time. The partition reaches it before the pause ends, so that later writes get higher versions.
+    #[prost(fixed64, tag = "4")]
+    pub close_at: u64,
 }

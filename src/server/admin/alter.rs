@@ -39,7 +39,8 @@ pub(crate) async fn alter(
     map_where(node, until, |map| map.history_ms(keyspace.id) == history_ms).await;
     if history_ms > 0 {
         // Leaders follow the setting within a second. A snapshot lets their histories begin before the caller goes on.
-        let mut snapshot = Op::Snapshot(v1::SnapshotRequest { keyspaces: vec![name] });
+        let mut snapshot =
+            Op::Snapshot(v1::SnapshotRequest { keyspaces: vec![name], any_time: true, ..Default::default() });
         let _unavailable = Box::pin(running.responder.answer_op(&mut snapshot, until)).await;
     }
     Ok(v1::AlterKeyspaceReply {

@@ -3,10 +3,14 @@
 //! Each is a verify whose checks only name the rows. `applied` in the answer says whether the pause holds, and
 //! `ReadInfo.is_reserved` that this node knows pauses: a node of release 0.8 answers as to any other verify.
 
-use crate::{commits::hurry, executor::Call, read_point::Freshness};
+use crate::{
+    commits::hurry,
+    executor::Call,
+    read_point::{Freshness, as_error_of_read},
+};
 use meridian_base::error::{Error, ErrorKind};
 use meridian_kv as kv;
-use meridian_node::Pause;
+use meridian_node::{Pause, close_at_once};
 use meridian_proto::{
     op::{BeginPause, EndPause, PauseStep},
     v1,
@@ -59,6 +63,8 @@ impl Call<'_> {
         options: Option<v1::ReadOptions>,
     ) -> Result<v1::TransactReply, Error> {
         self.check_leads()?;
+        let closed = close_at_once(&self.partition, end.close_at, self.deadline).await;
+        closed.map_err(|error| as_error_of_read(self.node, &self.partition, error))?;
         let point = self.wait_until_fresh(options).await?;
 
         // The index is one of the log of that partition.

@@ -6,19 +6,21 @@
 //!
 //! Waiting requests do not keep a partition awake: they only read what this replica has applied. An ordered watch must also
 //! learn that a quiet partition has no change up to some version (`until`). Only then the leader writes to its log.
+//!
+//! A router asks in the same way for the moment of a snapshot or of a scan. A scan has a hold of its own, which its requests name.
 
 use crate::{
     convert,
     executor::{Call, keyspace_unknown, left_behind},
-    read_point::Freshness,
+    read_point::{Freshness, as_error_of_read},
 };
 use bytes::Bytes;
 use meridian_base::{
     error::{Error, ErrorKind},
-    key::{Tokens, Version},
+    key::{Span, Tokens, Version},
 };
 use meridian_kv::{Changes, ChangesSpec, Keys, NoChanges, Position, RowChange, RowRef};
-use meridian_node::{Watcher, hold_history};
+use meridian_node::{ScanUse, Watcher, hold_for_scan, hold_history, release_for_read};
 use meridian_proto::{op, v1};
 use meridian_telemetry as telemetry;
 use std::time::Duration;
@@ -40,6 +42,13 @@ impl Call<'_> {
     pub(crate) async fn changes(&self, watch: op::Watch, tokens: Option<Tokens>) -> Result<v1::ScanReply, Error> {
         let span = self.rules.span_with_prefix(watch.range.as_ref(), &watch.prefix)?;
         let (query, bytes_max) = (watch.query, watch.page_bytes.into());
+        if let Some(hold) = query.hold {
+            Box::pin(self.change_scan_hold(hold, &span)).await?;
+            if hold.release {
+                return Ok(self.released(span, tokens, &query));
+            }
+        }
+
         // A new watcher gets no change that was acknowledged before it has asked. So this replica must have all of them.
         let begins = query.after.is_none();
         let consistency = if begins { v1::Consistency::Linearizable } else { v1::Consistency::Eventual };
@@ -56,10 +65,11 @@ impl Call<'_> {
         loop {
             self.check_reachable()?;
             self.check_not_dropped(&watch.keyspace)?;
-            // Boxed, because thousands of these requests wait below.
-            Box::pin(hold_history(self.node, &self.partition, self.deadline)).await.map_err(|error| {
-                if error.hint.is_none() { error.hint(self.node.hint(self.partition.id)) } else { error }
-            })?;
+            if query.hold.is_none() {
+                // Boxed, because thousands of these requests wait below.
+                let held = Box::pin(hold_history(self.node, &self.partition, self.deadline)).await;
+                held.map_err(|error| as_error_of_read(self.node, &self.partition, error))?;
+            }
             if begins && must_close {
                 Box::pin(self.reach(query.until)).await?;
             }
@@ -76,6 +86,27 @@ impl Call<'_> {
             let check_at = until.min(Instant::now() + if query.until > 0 { RESOLVED_CHECK_EVERY } else { CHECK_EVERY });
             let _unchanged = timeout_at(check_at, watcher.changed()).await;
         }
+    }
+
+    /// Begins, renews or releases the hold of a scan on these keys.
+    async fn change_scan_hold(&self, hold: v1::ScanHold, keys: &Span) -> Result<(), Error> {
+        let v1::ScanHold { owner, at, descending, release } = hold;
+        // Copied, because a slice would keep the whole message in memory.
+        let keys = Span::new(Bytes::copy_from_slice(&keys.start), keys.end.as_deref().map(Bytes::copy_from_slice));
+        let scan = ScanUse { owner, at, keys, reverse: descending };
+
+        let changed = match release {
+            true => release_for_read(self.node, &self.partition, owner, at),
+            false => hold_for_scan(self.node, &self.partition, scan, self.deadline).await,
+        };
+        changed.map_err(|error| as_error_of_read(self.node, &self.partition, error))
+    }
+
+    /// The answer to a release. It claims all keys: a new partition of a split lets the hold expire anyway.
+    fn released(&self, covered: Span, tokens: Option<Tokens>, query: &v1::ChangesQuery) -> v1::ScanReply {
+        let ((), read) = self.read_store(&Freshness::OF_CONFIRMED_LEADER, |_| ());
+        let page = Changes { covered, covered_tokens: tokens, count: 0, position: Position::after(0), more: false };
+        reply(page, Vec::new(), query, read)
     }
 
     /// Makes the partition reach a time, as a read at that time does.

@@ -131,7 +131,7 @@ impl Call<'_> {
         })
     }
 
-    /// Takes or releases the hold that `ReadOptions.hold_for` names. Returns whether it names one.
+    /// Takes or releases the hold that a router of release 0.8 names in `ReadOptions.hold_for`. Returns whether it names one.
     async fn change_hold(&self, options: Option<&v1::ReadOptions>) -> Result<bool, Error> {
         let Some(options) = options.filter(|options| options.hold_for != 0 && options.at == 0) else {
             return Ok(false);
@@ -139,7 +139,7 @@ impl Call<'_> {
 
         let owner = Some(options.hold_for).filter(|owner| *owner != op::SHORT_HOLD);
         let changed = match options.release {
-            true => release_for_read(self.node, &self.partition, options.hold_for),
+            true => release_for_read(self.node, &self.partition, options.hold_for, 0),
             false => Box::pin(hold_for_read(self.node, &self.partition, owner, self.deadline)).await,
         };
         changed.map(|()| true).map_err(|error| as_error_of_read(self.node, &self.partition, error))

@@ -48,7 +48,7 @@ async fn a_new_cluster_begins_at_the_newest_level() {
     let _time = virtual_time();
     let cluster = Cluster::start(1, 1).await;
     assert_eq!(status(&cluster, 0).await.feature_level, LATEST);
-    let request = v1::InitRequest { replicas: 1, feature_level: 9 };
+    let request = v1::InitRequest { replicas: 1, feature_level: LATEST + 1 };
     let error = refusal(cluster.admin(0).await.init(request).await);
     assert_eq!((error.kind(), error.field.as_ref()), (ErrorKind::InvalidField, "feature_level"));
     cluster.dev.stop().await;

@@ -101,7 +101,12 @@ async fn the_check_of_a_scan_of_the_past_fails_for_a_row_that_has_changed_since(
     let cluster = Cluster::start(1, 1).await;
     let mut kv = cluster.kv(0).await;
     kv.put(put("default", "a", "old")).await.unwrap();
-    let at = kv.snapshot(v1::SnapshotRequest { keyspaces: vec![String::new()] }).await.unwrap().into_inner().at;
+    let at = kv
+        .snapshot(v1::SnapshotRequest { keyspaces: vec![String::new()], ..Default::default() })
+        .await
+        .unwrap()
+        .into_inner()
+        .at;
     kv.put(put("default", "a", "new")).await.unwrap();
     let options = Some(v1::ReadOptions { at, ..Default::default() });
     let page = kv.scan(v1::ScanRequest { options, with_checks: true, ..scan("default", None) }).await.unwrap();

@@ -41,7 +41,12 @@ async fn each_node_answers_at_a_time_and_refuses_the_future_and_the_forgotten() 
     for node in 0..3 {
         let mut kv = cluster.kv(node).await;
         kv.put(put("default", "a", "old")).await.unwrap();
-        let time = kv.snapshot(v1::SnapshotRequest { keyspaces: vec![String::new()] }).await.unwrap().into_inner().at;
+        let time = kv
+            .snapshot(v1::SnapshotRequest { keyspaces: vec![String::new()], ..Default::default() })
+            .await
+            .unwrap()
+            .into_inner()
+            .at;
         kv.put(put("default", "a", "new")).await.unwrap();
         let reply = kv.get(at(time)).await.unwrap().into_inner();
         assert_eq!((reply.row.unwrap().value, reply.read.unwrap().at), ("old".into(), time));
@@ -52,7 +57,7 @@ async fn each_node_answers_at_a_time_and_refuses_the_future_and_the_forgotten() 
         meridian::proto::error_of(&kv.get(at(forgotten)).await.unwrap_err()).kind(),
         ErrorKind::HistoryCompacted
     );
-    let internal = v1::SnapshotRequest { keyspaces: vec!["default".into(), "_leases".into()] };
+    let internal = v1::SnapshotRequest { keyspaces: vec!["default".into(), "_leases".into()], ..Default::default() };
     assert_eq!(kind_of(kv.snapshot(internal).await), ErrorKind::KeyspaceUnknown);
 }
 

@@ -5,6 +5,7 @@ pub(crate) mod addresses;
 pub(crate) mod clock;
 pub(crate) mod first_node;
 pub(crate) mod lasting;
+pub(crate) mod moments;
 pub(crate) mod nemesis;
 pub(crate) mod operator;
 pub(crate) mod parts;
@@ -121,6 +122,8 @@ pub(crate) enum Fault {
     /// Waits until a node passes a point, after `skips` other passes. The effect lasts until the end of the fault. It is on that
     /// node, or on the one that comes `offset` places later.
     AtPoint { point: points::Named, skips: u32, effect: points::Effect, offset: u64 },
+    /// A workload's keyspace has a quota of requests. Only the gRPC port applies it.
+    RateQuota { work: usize, requests_per_s: u64 },
     /// A new node joins.
     Join,
     /// A keyspace is created, and dropped at the end of the fault.
@@ -167,6 +170,7 @@ impl Fault {
             Self::Replicas { .. } => "replicas",
             Self::Snapshot { .. } => "snapshot",
             Self::AtPoint { .. } => "at-point",
+            Self::RateQuota { .. } => "rate-quota",
             Self::Join => "join",
             Self::Keyspace { .. } => "keyspace",
         }

@@ -274,6 +274,7 @@ impl Nemesis {
             Fault::Replicas { work, replicas } => hit(replica_counts::change(world, &self.0.plan, *work, *replicas)?),
             Fault::Snapshot { target } => hit(self.snapshot(target)?),
             Fault::AtPoint { .. } => unreachable!("it begins at its point"),
+            Fault::RateQuota { work, requests_per_s } => hit(self.set_rate(*work, *requests_per_s)?),
             Fault::Join => self.join()?,
             Fault::Keyspace { name, hashed, partitions } => hit(self.create_keyspace(name, *hashed, *partitions)?),
             Fault::SlowDisk { .. }
@@ -430,6 +431,9 @@ impl Nemesis {
         }
         if let Fault::Keyspace { name, .. } = &planned.fault {
             let _nobody_awake = self.drive(Command::DropKeyspace { name: name.clone() });
+        }
+        if let Fault::RateQuota { work, .. } = planned.fault {
+            let _nobody_awake = self.set_rate(work, 0);
         }
         if active.links {
             world.network().shape_all(world.settings().links);

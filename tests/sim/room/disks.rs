@@ -144,7 +144,11 @@ async fn fill_and_delete(world: World, holder: Holder) {
         world.count("small-disks/refused");
     }
     if holder == Holder::Snapshot {
-        let _perhaps = ask_any(&world, Op::Snapshot(v1::SnapshotRequest { keyspaces: vec![KEYSPACE.into()] })).await;
+        let _perhaps = ask_any(
+            &world,
+            Op::Snapshot(v1::SnapshotRequest { keyspaces: vec![KEYSPACE.into()], ..Default::default() }),
+        )
+        .await;
     }
     delete_all(&world, KEYSPACE).await;
 }

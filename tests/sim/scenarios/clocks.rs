@@ -52,7 +52,14 @@ pub(crate) async fn two_partitions(world: &World) -> Writer {
 }
 
 async fn snapshot(world: &World) -> u64 {
-    match ask(world, 1, Op::Snapshot(v1::SnapshotRequest { keyspaces: vec!["k".into()] }), DEADLINE).await {
+    match ask(
+        world,
+        1,
+        Op::Snapshot(v1::SnapshotRequest { keyspaces: vec!["k".into()], ..Default::default() }),
+        DEADLINE,
+    )
+    .await
+    {
         Ok(Answer::Snapshot(snapshot)) => snapshot.at,
         other => panic!("{other:?}"),
     }

@@ -161,7 +161,7 @@ async def page(rows, r):
     while True:
         options = {**listing(r), **read_many(r)}
         scan = rows.scan_prefix(raw(r["prefix"]), page_rows=r["size"] - len(found), page_token=token, **options)
-        part = await anext(scan.pages())
+        part = await scan.page()
         found, token = found + part.rows, part.next
         if not token or len(found) == r["size"]:
             return {"rows": pairs(found), "token": token.hex()}

@@ -1,7 +1,7 @@
 //! The Rust program of the conformance suite. `clients/conformance/README.md` describes its operations.
 
 use bytes::Bytes;
-use futures_util::{TryStreamExt as _, future};
+use futures_util::future;
 use meridian::client::{
     Client, Consistency, Error, Events, Expected, Guard, Keyspace, Lease, Mirror, Outcome, RawKeys, Row, Scan, Session,
     Time, Transaction, Written,
@@ -319,7 +319,7 @@ async fn page(rows: &Keyspace, r: &Request) -> Answer {
     loop {
         let missing = u32::try_from(r.size - found.len()).expect("a small page");
         let scan = r.scan_of(rows).page_rows(missing).page_token(token);
-        let part = scan.pages().try_next().await?.expect("a scan has a first page");
+        let part = scan.page().await?;
         found.extend(part.rows);
         token = part.next;
         if token.is_empty() || found.len() == r.size {

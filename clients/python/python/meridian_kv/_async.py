@@ -359,7 +359,8 @@ class AsyncKeyspace(Generic[K]):
     ) -> list[Row[K] | None]:
         """Reads many rows. The answer has one item for each key, in the order of the keys.
 
-        A linearizable or lease read shows one moment if it fits into one answer: 1,000 keys and 4 MiB.
+        A linearizable or lease read shows one moment. Beyond 1,000 keys, that needs the right to read all rows from the
+        lowest key to the highest.
         """
         options = (consistency, max_staleness, session, or_degrade, deadline, version_of(at))
         return await self._rows.get_many(keys, (options, snapshot, separate_moments))
@@ -736,7 +737,7 @@ class AsyncScan(Generic[K]):
     To iterate over it fetches the rows page by page. `all()` fetches them at once, and `pages()` returns whole pages.
     Each loop reads the range anew.
 
-    At a strong level, each page shows one moment. With `snapshot`, all pages show the same one.
+    At a strong level, all pages of a loop show one moment, however slow it is. `page()` reads a single page by itself.
     """
 
     def __init__(self, rows: Rows, scan: tuple[Any, ...], options: tuple[Any, ...]) -> None:
@@ -751,6 +752,10 @@ class AsyncScan(Generic[K]):
         """Returns all rows as a list."""
         return await self._rows.scan(self._scan, self._options)
 
+    async def page(self) -> Page[K]:
+        """Returns only the first page, or the one at `page_token`. Use it for the "next page" of a web site."""
+        return Page(*await self._rows.page(self._scan, self._options))
+
     async def pages(self) -> AsyncIterator[Page[K]]:
         """Returns the pages one after the other, with facts about the replicas that answered."""
         pages = self._rows.pages(self._scan, self._options)
@@ -760,6 +765,7 @@ class AsyncScan(Generic[K]):
     async def split(self, parts: int) -> list[AsyncScan[K]]:
         """Divides the scan into at most `parts` scans of about equally many partitions, which can run at the same time.
 
+        Each has a moment of its own, unless the scan has `snapshot`.
         Together they return each row once. A scan of a hashed keyspace stays whole. One with a `limit`, an `offset` or a
         `delimiter` is refused.
         """

@@ -1265,7 +1265,7 @@ class ReadInfo:
     #: For scans, counts and `BatchGet`: the whole answer shows a state that the keyspace had at one
     #: moment. False at weak levels, with `separate_moments` or `SKIP`, and in a degraded answer.
     one_moment: bool
-    #: With `one_moment`: the time at which `ReadOptions.snapshot` reads a scan of several pages.
+    #: With `one_moment`: the time at which all pages of a scan are read, if it has several.
     #: Otherwise 0.
     moment: int
 

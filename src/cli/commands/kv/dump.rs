@@ -15,7 +15,7 @@ use crate::{
     },
     options::{Options, ParallelArgs},
     output::{Output, print_message},
-    past::PastArgs,
+    past::{MomentArgs, PastArgs},
     remote::Remote,
     row_end::LostEnds,
     text::KeyText,
@@ -26,7 +26,7 @@ use futures_util::{FutureExt as _, StreamExt as _};
 use indicatif::HumanCount;
 use meridian_base::error::{Error, ErrorKind};
 use meridian_base::words::counted;
-use meridian_client::router::ReadAhead;
+use meridian_client::router::{ReadAhead, SCAN_RESTARTS_MAX, may_restart, new_iterator};
 use meridian_env as env;
 use meridian_proto::v1;
 use meridian_server::is_etcd_store;
@@ -60,6 +60,8 @@ pub struct Dump {
     range: RangeArgs,
     #[command(flatten)]
     past: PastArgs,
+    #[command(flatten)]
+    moments: MomentArgs,
     /// How long to repeat reads that fail; by default 1m while the cluster is busy, and as long as --deadline while a
     /// partition has no quorum or does not answer
     #[arg(long, value_name = "DURATION", value_parser = patience)]
@@ -102,6 +104,28 @@ pub async fn dump(
         return Ok(());
     }
     let format = format_of(&args.file, args.format)?;
+
+    // Nobody has seen the rows of a file that is not finished, so it can begin again at a new moment.
+    let mut restarts = if is_stream(&args.file) { 0 } else { SCAN_RESTARTS_MAX };
+    loop {
+        match dump_to_file(args, format, remote, keys, options).await {
+            Err(failure) if restarts > 0 && has_lost_moment(&failure) => restarts -= 1,
+            ended => return ended,
+        }
+    }
+}
+
+fn has_lost_moment(failure: &Failure) -> bool {
+    matches!(failure, Failure::Api(error) if may_restart(&v1::ScanRequest::default(), error))
+}
+
+async fn dump_to_file(
+    args: &Dump,
+    format: RecordFormat,
+    remote: &Remote,
+    keys: KeyText,
+    options: &Options,
+) -> Result<(), Failure> {
     let cannot_write = || format!("cannot write {}", args.file.display());
     let mut file = OutputFile::open(&args.file).with_context(cannot_write)?;
     // Without the mark, Excel garbles other letters than those of ASCII. Other programs dislike it, so it comes only with them.
@@ -138,11 +162,14 @@ pub async fn dump(
 
 /// The form of a file: as `--format` says, or by its extension. Pipes and devices are TSV.
 fn format_of(path: &Path, format: Option<RecordFormat>) -> Result<RecordFormat, Failure> {
-    let kind = std::fs::metadata(path).map(|file| file.file_type());
-    let is_stream = kind.is_ok_and(|kind| kind.is_fifo() || kind.is_char_device() || kind.is_socket());
-    let found = format.or_else(|| RecordFormat::of_path(path)).or_else(|| is_stream.then_some(RecordFormat::Tsv));
+    let found = format.or_else(|| RecordFormat::of_path(path)).or_else(|| is_stream(path).then_some(RecordFormat::Tsv));
     let unknown = || format!("error: {} has no known extension; add --format csv, json, jsonl or tsv", path.display());
     found.ok_or_else(|| Failure::Usage(unknown()))
+}
+
+fn is_stream(path: &Path) -> bool {
+    let kind = std::fs::metadata(path).map(|file| file.file_type());
+    kind.is_ok_and(|kind| kind.is_fifo() || kind.is_char_device() || kind.is_socket())
 }
 
 /// Reads all rows and passes each line to `print`. Returns the number of rows.
@@ -158,25 +185,28 @@ async fn dump_rows(
         keyspace: options.keyspace.clone(),
         range: Some(args.range.whole_range(keys)?),
         page_rows: PAGE_ROWS,
+        iterator: new_iterator(),
         options: Some(options.consistency.read_options()),
         ..Default::default()
     };
-    // Pages of separate moments make no consistent file anyway.
     let read = request.options.get_or_insert_default();
-    read.separate_moments = true;
     args.past.apply(read);
+    args.moments.apply(read);
     let patience = Patience::of(args.patience, options);
     let (mut rows, mut lost_ends) = (0, LostEnds::default());
     let is_store = is_etcd_store(&options.keyspace);
     let mut writer = if is_store { RowWriter::of_store(format, keys) } else { RowWriter::new(format, keys) };
     writer.first_line().iter().try_for_each(|line| print(line))?;
-    let mut pages = ReadAhead::new(request, args.parallel.reach()).over(remote.round_trip());
+    let mut pages = ReadAhead::new(request.clone(), args.parallel.reach()).over(remote.round_trip());
     let read = |scan: v1::ScanRequest, is_awaited| match is_awaited {
         true => retry(patience, move || remote.scan(scan.clone())).boxed(),
         false => remote.scan(scan).boxed(),
     };
+    let router = remote.client().router();
+    let mut renewal = None;
     loop {
-        let page = pages.next(&remote.client().router().routing().map(), read).await?;
+        let page = pages.next(&router.routing().map(), read).await?;
+        router.renew_while_read(&mut renewal, &request, &page);
         for row in &page.rows {
             writer.line(row).map_err(anyhow::Error::msg)?.iter().try_for_each(|line| print(line))?;
         }

@@ -21,7 +21,7 @@ use meridian_base::words::{counted, verb};
 use meridian_base::{error::Error, grouping::Grouping};
 use meridian_client::{
     query::{range_of_span, span_of_query},
-    router::{Reach, ReadAhead},
+    router::{Reach, ReadAhead, new_iterator},
 };
 use meridian_env::{Clock as _, SystemClock};
 use meridian_proto::v1;
@@ -234,9 +234,12 @@ pub async fn scan(
     let mut missing = Vec::new();
     let mut costs = Costs::default();
     let (mut header, mut lost_ends) = (None, LostEnds::default());
-    let mut pages = ReadAhead::new(request, Reach::default()).over(remote.round_trip());
+    request.iterator = new_iterator();
+    let mut pages = ReadAhead::new(request.clone(), Reach::default()).over(remote.round_trip());
+    let mut renewal = None;
     loop {
         let page = pages.next(&remote.client().router().routing().map(), |scan, _| Box::pin(remote.scan(scan))).await?;
+        remote.client().router().renew_while_read(&mut renewal, &request, &page);
         print_rows(&page.rows, keys, args.keys_only, &mut header, output)?;
         output.flush()?;
         lost_ends.add(&page.rows);

@@ -8,19 +8,24 @@
 //! 3. Otherwise a node reads again, while the leaders [pause](pauses) the writes of these rows. The router of a client
 //!    [hands the read over](hand_over) to a node for that.
 //!
-//! If that fails too, the read begins again, until its deadline. A scan with a snapshot reads its many pages [at a time](holds).
+//! If that fails too, the read begins again, until its deadline. Snapshots, and scans of several pages, read [at a time](times).
 //!
 //! Invariant: a strong answer is returned only if one of the three steps has proved its moment, or if it is marked as degraded.
 
 mod hand_over;
-mod holds;
+#[cfg(test)]
+mod model;
 mod parts;
 mod pauses;
 mod probes;
+mod steps;
+mod times;
 
 pub(super) use hand_over::Contended;
-pub(super) use holds::new_owner;
 pub(super) use parts::{PartKeys, PartRead, Parts};
+pub use steps::Steps;
+pub(super) use steps::halfway_to;
+pub(super) use times::{KeyScope, TimeSearch};
 
 use super::{KeyspaceInfo, Router, caller::Caller, fields::for_each_read, replicas::is_unavailable};
 use crate::{
@@ -31,6 +36,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use meridian_base::{
     error::{Error, ErrorKind},
+    feature::Level,
     key::{PartitionId, Span, Version},
     plant::{Bug, planted},
 };
@@ -102,7 +108,7 @@ pub(super) struct Target {
     pub(super) name: String,
     pub(super) level: v1::Consistency,
     /// Whether the caller prefers a weaker answer to an error.
-    degrades: bool,
+    pub(super) degrades: bool,
 }
 
 impl Target {
@@ -135,6 +141,11 @@ pub(super) trait Reading: Send + Sync {
 
     /// The same read as a request to a node, if there is such a request.
     fn request(&mut self) -> Option<Op>;
+
+    /// Reads at a [time](times) instead, if the rows may be too large for one answer of a node.
+    fn read_large(&mut self) -> Option<BoxFuture<'_, Result<Option<Answer>, Error>>> {
+        None
+    }
 }
 
 /// The options with which a node reads one answer. That needs no snapshot.
@@ -147,9 +158,19 @@ pub(super) fn label(answer: &mut Answer, is_one_moment: bool) {
     for_each_read(answer, |read| read.one_moment = is_one_moment);
 }
 
-/// Describes an answer at the time `at`, which the router has chosen, as one at the level of the request.
-pub(super) fn label_as_present(answer: &mut Answer, level: v1::Consistency, at: Version) {
-    for_each_read(answer, |read| {
+/// Says that an answer is not one moment, although the request has asked for that.
+pub(super) fn label_as_degraded(answer: &mut Answer) {
+    for_each_read(answer, |read| read.degraded = true);
+    label(answer, false);
+}
+
+/// Describes reads at the time `at`, which the router has chosen, as reads at the level of the request.
+pub(super) fn label_as_present<'a>(
+    reads: impl IntoIterator<Item = &'a mut v1::ReadInfo>,
+    level: v1::Consistency,
+    at: Version,
+) {
+    for read in reads {
         read.set_consistency(level);
         read.staleness = Some(v1::Staleness { known: Some(v1::staleness::Known::None(true)) });
         read.one_moment = true;
@@ -159,7 +180,7 @@ pub(super) fn label_as_present(answer: &mut Answer, level: v1::Consistency, at: 
         // Transactions of the libraries take the time in the token for that of the rows.
         let seen = Seen { index: read.applied_index, version: at };
         read.session_token = SessionToken::of(PartitionId(read.partition), seen).encode();
-    });
+    }
 }
 
 /// Labels an answer that needs no proof: one of a single part, or a degraded one. Returns false for any other.
@@ -174,28 +195,64 @@ fn conclude(answer: &mut Answer, parts: &[PartRead]) -> bool {
     is_final
 }
 
-/// The end of an effort that leaves half of the time for another one.
-fn halfway_to(deadline: Instant) -> Instant {
-    deadline - deadline.saturating_duration_since(Instant::now()) / 2
+/// The pauses between the attempts of one read.
+struct Backoff {
+    last_attempt: Instant,
+    next: Duration,
 }
 
-/// The error of a read whose rows were busy. `last` has ended its last attempt.
-fn always_changed(last: &Error) -> Error {
-    let message =
-        format!("the rows changed during each attempt to read their partitions at one moment: {}", last.message);
-    let next =
-        "allow a longer deadline, or read fewer rows; with `separate_moments`, each partition is read on its own";
-    Error::new(ErrorKind::DeadlineExceeded, message).with("next", next)
+impl Backoff {
+    fn until(deadline: Instant) -> Self {
+        let last_attempt = deadline - deadline.saturating_duration_since(Instant::now()) / RESERVE_PART;
+        Self { last_attempt, next: BACKOFF_FIRST }
+    }
+
+    async fn wait(&mut self) -> Result<(), Error> {
+        if Instant::now() + self.next >= self.last_attempt {
+            return Err(Error::new(ErrorKind::DeadlineExceeded, "no time is left for another one"));
+        }
+        sleep(self.next).await;
+        self.next = BACKOFF_MAX.min(2 * self.next);
+        Ok(())
+    }
 }
 
 impl<C: Caller> Router<C> {
+    /// Explains the error with which the attempts at busy rows have ended.
+    fn explain_busy(&self, last: Error) -> Error {
+        if last.kind() != ErrorKind::DeadlineExceeded {
+            return last;
+        }
+        self.caller().note_failed_read();
+
+        let message = format!("the rows changed during each attempt to read them at one moment: {}", last.message);
+        let next = match self.routing().look().feature_level() < Level::LATEST {
+            true => "finish the upgrade: a leader of the last release cannot pause writers for a read",
+            false => {
+                "allow a longer deadline, or read fewer rows; with `separate_moments`, each partition is read on its own"
+            }
+        };
+        // A partition that has not answered is still named.
+        let facts = last.metadata.into_iter().filter(|(name, _)| name == "partition");
+        facts
+            .fold(Error::new(ErrorKind::DeadlineExceeded, message), |error, (_, id)| error.with("partition", id))
+            .with("next", next)
+    }
+
+    /// Lets a node read rows that were busy a moment ago.
+    pub(super) async fn read_if_contended(&self, reading: &mut dyn Reading) -> Option<Answer> {
+        let node = self.partitions().contended.recall(|| reading.fingerprint())?;
+        let answer = Box::pin(self.hand_over(reading, node)).await;
+        if answer.is_none() {
+            self.partitions().contended.forget(reading.fingerprint());
+        }
+        answer
+    }
+
     /// Reads, and makes the answer one moment.
     pub(super) async fn read_one_moment(&self, reading: &mut dyn Reading) -> Result<Answer, Error> {
-        if let Some(node) = self.partitions().contended.recall(|| reading.fingerprint()) {
-            if let Some(answer) = Box::pin(self.hand_over(reading, node)).await {
-                return Ok(answer);
-            }
-            self.partitions().contended.forget(reading.fingerprint());
+        if let Some(answer) = self.read_if_contended(reading).await {
+            return Ok(answer);
         }
 
         let (answer, parts) = reading.read().await?;
@@ -232,8 +289,7 @@ impl<C: Caller> Router<C> {
 
         // The attempts may have moved a cursor, so the first answer is of no use.
         let (mut answer, _) = reading.read().await?;
-        for_each_read(&mut answer, |read| read.degraded = true);
-        label(&mut answer, false);
+        label_as_degraded(&mut answer);
         Ok(answer)
     }
 
@@ -251,13 +307,7 @@ impl<C: Caller> Router<C> {
             }
 
             let terms = self.caller().pause_stamp().map(|since| PauseTerms::new(since, began.elapsed()));
-            match Box::pin(self.read_until_proved(reading, parts, terms)).await {
-                Err(error) if error.kind() == ErrorKind::DeadlineExceeded => {
-                    self.caller().note_failed_read();
-                    Err(always_changed(&error))
-                }
-                ended => ended,
-            }
+            Box::pin(self.read_until_proved(reading, parts, terms)).await.map_err(|error| self.explain_busy(error))
         })
     }
 
@@ -268,7 +318,7 @@ impl<C: Caller> Router<C> {
         answer: &mut Answer,
         parts: &[PartRead],
     ) -> Result<bool, Error> {
-        let are_unchanged = self.are_unchanged(reading, parts).await?;
+        let are_unchanged = self.are_unchanged(reading, parts::to_verify(parts)).await?;
         if are_unchanged {
             self.caller().count_moment("verified");
             label(answer, true);
@@ -283,21 +333,14 @@ impl<C: Caller> Router<C> {
         mut parts: Vec<PartRead>,
         mut terms: Option<PauseTerms>,
     ) -> Result<Answer, Error> {
-        let deadline = reading.deadline();
-        let last_attempt = deadline - deadline.saturating_duration_since(Instant::now()) / RESERVE_PART;
-        let mut backoff = BACKOFF_FIRST;
-
+        let mut backoff = Backoff::until(reading.deadline());
         loop {
             if let Some(proved) = self.read_busy(reading, &parts, terms.as_mut()).await? {
                 self.caller().count_moment("paused");
                 return Ok(proved);
             }
 
-            if Instant::now() + backoff >= last_attempt {
-                return Err(Error::new(ErrorKind::DeadlineExceeded, "no time is left for another one"));
-            }
-            sleep(backoff).await;
-            backoff = BACKOFF_MAX.min(2 * backoff);
+            backoff.wait().await?;
 
             // Without a pause: if one partition hangs, this waits for it, and the writers of the others go on.
             let mut answer;
@@ -320,6 +363,10 @@ impl<C: Caller> Router<C> {
             let answer = Box::pin(self.read_paused(reading, parts, terms)).await;
             terms.note_attempt(began.elapsed());
             return answer;
+        }
+
+        if let Some(read) = reading.read_large() {
+            return read.await;
         }
 
         // That node has just answered, and has some of the rows.

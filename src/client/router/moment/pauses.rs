@@ -1,13 +1,13 @@
 //! Reads busy rows while their leaders pause the writes. Only the router of a node does this, so no client can hold up writers.
 //!
 //! 1. Each leader begins a pause, and answers when no write of the rows is under way and no transaction locks them.
-//! 2. The rows are read as usual.
-//! 3. Each leader proves that the rows have not changed since its first answer, and ends the pause.
+//! 2. The rows are read as usual. For a snapshot, the latest time of the leaders is chosen instead.
+//! 3. Each leader reaches that time, if there is one. It proves that the rows have not changed since its first answer, and ends the pause.
 //!
 //! So the rows had exactly this state, in all partitions, from the end of step 1 to the beginning of step 3.
 
 use super::{
-    Keys, Reading, Target, conclude,
+    Keys, Reading, conclude,
     parts::{self, PartRead},
     probes::{Probe, Probed, probes_of_keys},
 };
@@ -56,27 +56,46 @@ impl PauseTerms {
 }
 
 /// The pauses that may have begun. If a read fails or its caller leaves, dropping this ends them.
-struct OpenPauses<C: Caller> {
+pub(super) struct OpenPauses<C: Caller> {
     router: Router<C>,
-    target: Target,
+    options: v1::ReadOptions,
     /// Each with the id of its pause.
     probes: Vec<(u64, Probe)>,
+    /// The answer to each, once all have begun.
+    begun: Vec<Probed>,
 }
 
 impl<C: Caller> OpenPauses<C> {
     fn requests(&self, step: impl Fn(usize, u64) -> PauseStep) -> Vec<Probe> {
-        let request = |(at, (id, probe)): (usize, &(u64, Probe))| Probe { pause: Some(step(at, *id)), ..probe.clone() };
-        self.probes.iter().enumerate().map(request).collect()
+        self.probes.iter().enumerate().map(|(at, (id, probe))| probe.with_pause(step(at, *id))).collect()
     }
 
     /// `None`: a partition was split meanwhile, or a leader has no pause that holds.
     async fn ask(&self, requests: Vec<Probe>, deadline: Instant) -> Result<Option<Vec<Probed>>, Error> {
         let holds = |answer: &Probed| answer.holds && answer.read.is_reserved;
-        match self.router.probe_all(&self.target, requests, &options_of(&self.target), &|| deadline).await {
+        match self.router.probe_all(requests, &self.options, &|| deadline).await {
             Ok(answers) => Ok(answers.iter().all(holds).then_some(answers)),
             Err(error) if error.kind() == ErrorKind::CrossPartition => Ok(None),
             Err(error) => Err(error),
         }
+    }
+
+    /// The time of each partition. No paused row has a higher version.
+    pub(super) fn times(&self) -> impl Iterator<Item = Version> {
+        self.begun.iter().map(|answer| answer.time)
+    }
+
+    /// Takes step 3, with the time of a snapshot or with 0. Returns whether all rows are unchanged.
+    pub(super) async fn end(mut self, close_at: Version, deadline: Instant) -> Result<bool, Error> {
+        let ends = self.requests(|at, id| {
+            let v1::ReadInfo { partition, applied_index, .. } = self.begun[at].read;
+            PauseStep::End(EndPause { id, partition, from: applied_index, close_at })
+        });
+        let is_proved = self.ask(ends, deadline).await?.is_some();
+        if is_proved {
+            self.probes.clear();
+        }
+        Ok(is_proved || planted(Bug::BrokenPauseBelieved))
     }
 }
 
@@ -90,19 +109,34 @@ impl<C: Caller> Drop for OpenPauses<C> {
         let deadline = Instant::now() + LAPSE_MAX;
         for request in self.requests(|_, id| PauseStep::End(EndPause { id, ..Default::default() })) {
             let router = self.router.clone();
-            let target = self.target.clone();
+            let options = self.options.clone();
             env::spawn(async move {
-                let _lapses = router.probe(&target, request, &options_of(&target), deadline).await;
+                let _lapses = router.probe(request, &options, deadline).await;
             });
         }
     }
 }
 
-fn options_of(target: &Target) -> v1::ReadOptions {
-    v1::ReadOptions { consistency: target.level as i32, ..Default::default() }
-}
-
 impl<C: Caller> Router<C> {
+    /// Takes step 1 for the keys of these probes. `None`: one of the pauses has not begun.
+    pub(super) async fn begin_pauses(
+        &self,
+        probes: Vec<Probe>,
+        level: v1::Consistency,
+        terms: &PauseTerms,
+        deadline: Instant,
+    ) -> Result<Option<OpenPauses<C>>, Error> {
+        let options = v1::ReadOptions { consistency: level as i32, ..Default::default() };
+        let probes = probes.into_iter().map(|probe| (env::random_u64(), probe)).collect();
+        let mut open = OpenPauses { router: self.clone(), options, probes, begun: Vec::new() };
+
+        let lapse_ms = terms.lapse.as_millis() as u32;
+        let begins = open.requests(|_, id| PauseStep::Begin(BeginPause { id, since: terms.since, lapse_ms }));
+        let Some(begun) = open.ask(begins, deadline).await? else { return Ok(None) };
+        open.begun = begun;
+        Ok(Some(open))
+    }
+
     /// Reads again the rows of `earlier`, which have changed. `None`: they have changed again.
     pub(super) async fn read_paused(
         &self,
@@ -113,12 +147,9 @@ impl<C: Caller> Router<C> {
         let target = reading.target();
         let keys = self.keys_to_pause(reading, earlier, terms);
         let probes = probes_of_keys(&self.routing().map(), &target, &keys);
-        let probes = probes.into_iter().map(|probe| (env::random_u64(), probe)).collect();
-        let mut open = OpenPauses { router: self.clone(), target, probes };
-
-        let lapse_ms = terms.lapse.as_millis() as u32;
-        let begins = open.requests(|_, id| PauseStep::Begin(BeginPause { id, since: terms.since, lapse_ms }));
-        let Some(begun) = open.ask(begins, reading.deadline()).await? else { return Ok(None) };
+        let Some(open) = self.begin_pauses(probes, target.level, terms, reading.deadline()).await? else {
+            return Ok(None);
+        };
 
         let (mut answer, parts) = reading.read().await?;
         if conclude(&mut answer, &parts) {
@@ -130,17 +161,8 @@ impl<C: Caller> Router<C> {
             return Ok(None);
         }
 
-        let ends = open.requests(|at, id| {
-            let v1::ReadInfo { partition, applied_index, .. } = begun[at].read;
-            PauseStep::End(EndPause { id, partition, from: applied_index })
-        });
-        let is_proved = open.ask(ends, reading.deadline()).await?.is_some();
-        if is_proved {
-            open.probes.clear();
-        }
-
         super::label(&mut answer, true);
-        Ok((is_proved || planted(Bug::BrokenPauseBelieved)).then_some(answer))
+        Ok(open.end(0, reading.deadline()).await?.then_some(answer))
     }
 
     /// A page pauses only the keys that it has needed before, so that the rest of its range stays free.

@@ -5,12 +5,12 @@
 
 use super::{
     Keys, Reading, Target,
-    parts::{self, PartKeys, PartRead},
+    parts::{PartKeys, PartRead},
 };
 use crate::{
     progress::range::Coverage,
     query,
-    router::{Router, caller::Caller, mismatched, time_of, transact::Place},
+    router::{KeyspaceInfo, Router, caller::Caller, mismatched, time_of, transact::Place},
 };
 use bytes::Bytes;
 use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
@@ -34,13 +34,20 @@ const KEYS_MAX: usize = 256;
 /// Checks that lie in one partition.
 #[derive(Clone)]
 pub(super) struct Probe {
-    pub(super) checks: v1::TransactRequest,
-    pub(super) pause: Option<op::PauseStep>,
+    keyspace: KeyspaceInfo,
+    name: String,
+    checks: v1::TransactRequest,
+    pause: Option<op::PauseStep>,
 }
 
 impl Probe {
-    fn new(checks: Vec<v1::RowCheck>, ranges: Vec<v1::RangeCheck>) -> Self {
-        Self { checks: v1::TransactRequest { checks, ranges, ..Default::default() }, pause: None }
+    fn new(keyspace: KeyspaceInfo, name: &str, checks: v1::TransactRequest) -> Self {
+        Self { keyspace, name: name.to_owned(), checks, pause: None }
+    }
+
+    /// The same checks, as a step of a pause.
+    pub(super) fn with_pause(&self, step: op::PauseStep) -> Self {
+        Self { pause: Some(step), ..self.clone() }
     }
 }
 
@@ -52,11 +59,17 @@ pub(super) struct Probed {
     pub(super) read: v1::ReadInfo,
 }
 
-fn range_probe(target: &Target, covered: &Coverage, rows: u64, read_at: Version) -> Probe {
+pub(super) fn range_probe(
+    keyspace: KeyspaceInfo,
+    name: &str,
+    covered: &Coverage,
+    rows: u64,
+    read_at: Version,
+) -> Probe {
     let part =
         v1::Covered { range: Some(query::range_of_span(&covered.span)), tokens: query::tokens_to_pb(&covered.tokens) };
-    let check = v1::RangeCheck { keyspace: target.name.clone(), part: Some(part), rows, read_at };
-    Probe::new(Vec::new(), vec![check])
+    let check = v1::RangeCheck { keyspace: name.to_owned(), part: Some(part), rows, read_at };
+    Probe::new(keyspace, name, v1::TransactRequest { ranges: vec![check], ..Default::default() })
 }
 
 fn row_probes(target: &Target, rows: &[(Bytes, Option<Version>)], read_at: Version) -> Vec<Probe> {
@@ -65,21 +78,23 @@ fn row_probes(target: &Target, rows: &[(Bytes, Option<Version>)], read_at: Versi
         let condition = Some(v1::Condition { must: Some(must) });
         v1::RowCheck { keyspace: target.name.clone(), key: key.clone(), condition, read_at }
     };
-    rows.chunks(KEYS_MAX).map(|rows| Probe::new(rows.iter().map(check).collect(), Vec::new())).collect()
+    let request = |rows: &[_]| v1::TransactRequest { checks: rows.iter().map(check).collect(), ..Default::default() };
+    rows.chunks(KEYS_MAX).map(|rows| Probe::new(target.keyspace, &target.name, request(rows))).collect()
 }
 
 /// One probe for each partition of these keys. Whether it holds means nothing.
 pub(super) fn probes_of_keys(map: &Map, target: &Target, keys: &Keys) -> Vec<Probe> {
     let id = target.keyspace.id;
+    let probe = |span, tokens| range_probe(target.keyspace, &target.name, &Coverage { span, tokens }, 0, 0);
     match (keys, target.keyspace.layout) {
         (Keys::Range(span), _) if span.is_empty() => Vec::new(),
         (Keys::Range(span), Layout::Ordered) => {
             let spans = map.overlapping(id, span).map(|partition| partition.span.intersect(span));
-            spans.map(|span| range_probe(target, &Coverage { span, tokens: Tokens::ALL }, 0, 0)).collect()
+            spans.map(|span| probe(span, Tokens::ALL)).collect()
         }
         (Keys::Range(span), Layout::Hashed) => {
             let shares = map.partitions_of(id).filter_map(|partition| Tokens::of_span(&partition.span));
-            shares.map(|tokens| range_probe(target, &Coverage { span: Span::clone(span), tokens }, 0, 0)).collect()
+            shares.map(|tokens| probe(Span::clone(span), tokens)).collect()
         }
         (Keys::Rows(keys), _) => {
             let mut groups: BTreeMap<Option<PartitionId>, Vec<_>> = BTreeMap::new();
@@ -110,7 +125,7 @@ fn probes_of_part(target: &Target, part: &PartRead, time: Version) -> Vec<(Probe
             // A replica would have to look at each of the rows.
             let rows = rows.filter(|rows| *rows <= query::TRANSACTION_RANGE_ROWS_MAX);
             let proof = Proof { time, has_rows: rows.is_some() };
-            vec![(range_probe(target, covered, rows.unwrap_or(0), read_at), proof)]
+            vec![(range_probe(target.keyspace, &target.name, covered, rows.unwrap_or(0), read_at), proof)]
         }
         PartKeys::Rows(rows) => {
             let proof = Proof { time, has_rows: true };
@@ -120,18 +135,29 @@ fn probes_of_part(target: &Target, part: &PartRead, time: Version) -> Vec<(Probe
 }
 
 impl<C: Caller> Router<C> {
-    /// Whether all parts held at one moment. They count as changed if one of their partitions was split since.
+    /// Whether parts that were read before the time `at` was chosen have the rows of that time.
+    pub(in crate::router) async fn are_of_time(
+        &self,
+        reading: &dyn Reading,
+        parts: &[PartRead],
+        at: Version,
+    ) -> Result<bool, Error> {
+        let earlier: Vec<PartRead> = parts.iter().filter(|part| part.time != Some(at)).cloned().collect();
+        self.are_unchanged(reading, &earlier).await
+    }
+
+    /// Whether all these parts still hold. They count as changed if one of their partitions was split since.
     pub(super) async fn are_unchanged(&self, reading: &dyn Reading, parts: &[PartRead]) -> Result<bool, Error> {
         let target = reading.target();
         let mut probes = Vec::new();
-        for part in parts::to_verify(parts) {
+        for part in parts {
             let Some(time) = part.time else { return Ok(false) };
             probes.extend(probes_of_part(&target, part, time));
         }
 
         let (probes, proofs): (Vec<Probe>, Vec<Proof>) = probes.into_iter().unzip();
         let options = v1::ReadOptions { consistency: target.level as i32, ..Default::default() };
-        let answers = match self.probe_all(&target, probes, &options, &|| reading.deadline()).await {
+        let answers = match self.probe_all(probes, &options, &|| reading.deadline()).await {
             Err(error) if error.kind() == ErrorKind::CrossPartition => return Ok(false),
             answers => answers?,
         };
@@ -147,33 +173,29 @@ impl<C: Caller> Router<C> {
     /// Those of a read. `CROSS_PARTITION` if the keys of a probe no longer lie in one partition.
     pub(super) async fn probe_all(
         &self,
-        target: &Target,
         probes: Vec<Probe>,
         options: &v1::ReadOptions,
         deadline: &(dyn Fn() -> Instant + Sync),
     ) -> Result<Vec<Probed>, Error> {
         let mut asked = Vec::with_capacity(probes.len());
         for probe in probes {
-            asked.push(async move { self.probe(target, probe, options, deadline()).await }.boxed());
+            asked.push(async move { self.probe(probe, options, deadline()).await }.boxed());
         }
         stream::iter(asked).buffered(WINDOW).try_collect().boxed().await
     }
 
     pub(super) async fn probe(
         &self,
-        target: &Target,
-        Probe { checks: request, pause }: Probe,
+        Probe { keyspace, name, checks: request, pause }: Probe,
         options: &v1::ReadOptions,
         deadline: Instant,
     ) -> Result<Probed, Error> {
-        let mut places: Vec<Place> =
-            request.checks.iter().map(|check| Place::of_key(target.keyspace, &check.key)).collect();
+        let mut places: Vec<Place> = request.checks.iter().map(|check| Place::of_key(keyspace, &check.key)).collect();
         for range in &request.ranges {
-            places.push(Place::of_range(target.keyspace, range.part.as_ref())?);
+            places.push(Place::of_range(keyspace, range.part.as_ref())?);
         }
 
-        let keyspace = target.name.clone();
-        let verify = op::Verify { keyspace, request, options: Some(options.clone()), pause: pause.map(Box::new) };
+        let verify = op::Verify { keyspace: name, request, options: Some(options.clone()), pause: pause.map(Box::new) };
         let mut reply = self.verify_in_one(&places, verify, deadline).await?;
         let read = reply.reads.pop().ok_or_else(mismatched)?;
         Ok(Probed { holds: reply.applied, time: time_of(&read)?, read })

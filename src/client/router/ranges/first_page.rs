@@ -39,7 +39,7 @@ impl Cursor {
     }
 
     /// The keys of `rest` in each of its next partitions. The last partition is left out, because it is asked for rows anyway.
-    fn spans_to_count(&self, map: &Map, rest: &Span, most: usize) -> Vec<Span> {
+    pub(super) fn spans_to_count(&self, map: &Map, rest: &Span, most: usize) -> Vec<Span> {
         let partitions = map.overlapping(self.keyspace.id, rest);
         let keys = |partition: &Partition| partition.span.intersect(rest);
         let mut spans: Vec<Span> = match self.reverse {

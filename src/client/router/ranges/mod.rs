@@ -5,18 +5,23 @@
 
 mod checks;
 mod first_page;
+mod holds;
 mod key_sampler;
+mod many_keys;
 mod page_moment;
 mod read_ahead;
+mod scan_moment;
 mod snapshot;
 mod totals;
 
 pub(crate) use checks::add_check;
+pub(super) use holds::Renewed;
+pub use holds::{Renewal, new_iterator};
 pub use read_ahead::ReadAhead;
-pub use totals::Steps;
+pub use scan_moment::{SCAN_RESTARTS_MAX, may_restart};
 
 use super::{
-    KeyspaceInfo, Router,
+    KeyspaceInfo, Router, Steps,
     caller::Caller,
     mismatched,
     moment::{PartKeys, PartRead, Parts, Promise},
@@ -89,6 +94,8 @@ struct Cursor {
     skips: bool,
     /// Partitions to ask at the same time.
     window: usize,
+    /// How far that may grow in an ordered keyspace.
+    window_max: usize,
     /// How many partitions share the rows of a page: all of a hashed keyspace, one of an ordered keyspace.
     sharers: usize,
     /// Rows in the last partition that an ordered scan read from end to end: the best guess for the next partition.
@@ -110,6 +117,8 @@ struct Cursor {
     /// The options that replace those of the request while it reads a snapshot.
     past: Option<v1::ReadOptions>,
     snapshot: Option<Snapshot>,
+    /// Whether its tokens carry the snapshot. Those of an iterator do not, so that they work at any later time.
+    has_snapshot_tokens: bool,
 }
 
 impl Cursor {
@@ -123,6 +132,15 @@ impl Cursor {
             time: self.request.since.or_else(|| self.request.options.as_ref().map(|options| options.at)).unwrap_or(0),
             groups: (!self.request.delimiter.is_empty()).then(|| (self.request.prefix.len(), &*self.request.delimiter)),
         }
+    }
+
+    /// The keys that are left, which may be none.
+    fn rest(&self) -> Span {
+        self.progress.rest().unwrap_or_else(|| Span::new(self.whole.start.clone(), Some(self.whole.start.clone())))
+    }
+
+    fn snapshot_of_tokens(&self) -> Option<Snapshot> {
+        self.snapshot.filter(|_| self.has_snapshot_tokens)
     }
 
     fn grouping(&self) -> Option<Grouping> {
@@ -161,6 +179,22 @@ impl Cursor {
         let returned = read.and_then(|read| read.scan).filter(|_| self.request.delimiter.is_empty());
         let keys = PartKeys::Range(covered.clone(), returned.map(|cost| cost.rows + answer.skipped));
         self.parts.add(PartRead::new(keys, read, is_alone));
+    }
+
+    fn note_check(&mut self, covered: &Coverage, answer: &v1::ScanReply) -> Result<(), Error> {
+        if self.request.with_checks { self.checks.add(&covered.span, answer) } else { Ok(()) }
+    }
+
+    /// After an error, returns whether to ask again, one partition after the other. The moment of a scan with a limit does not
+    /// cover the partitions behind its rows, so their errors must not count.
+    fn stop_asking_ahead(&mut self) -> bool {
+        let may_be_ahead = self.snapshot.is_some() && self.may_end_early() && self.window > 1;
+        if may_be_ahead {
+            self.progress.cancel_questions();
+            self.window_max = 1;
+            self.window = 1;
+        }
+        may_be_ahead
     }
 
     /// The rows that the limit allows in a page with room for `room`.
@@ -236,7 +270,10 @@ impl Cursor {
         if let Some(row) = page.rows.last().filter(|_| !self.reverse && planted(Bug::PageRepeatsRow)) {
             rest.start = row.key.clone();
         }
-        page_token::encode(&self.query(), &Position { rest, limit: self.progress.limit(), snapshot: self.snapshot })
+        page_token::encode(
+            &self.query(),
+            &Position { rest, limit: self.progress.limit(), snapshot: self.snapshot_of_tokens() },
+        )
     }
 
     /// The next part to ask for, with the request, when `asked` parts are under way and the page has room for `room`
@@ -274,6 +311,8 @@ impl Cursor {
             page_rows: rows.clamp(1, query::PAGE_ROWS_MAX as usize) as u32,
             page_bytes: bytes as u32,
             limit: None,
+            iterator: 0,
+            moment: 0,
             ..self.request.clone()
         };
         if self.past.is_some() {
@@ -291,7 +330,7 @@ impl Cursor {
         let is_whole = query::partition_at(map, self.keyspace.id, &part.edge)
             .is_some_and(|(_, partition)| covered.span.contains_span(&partition));
         if is_whole {
-            self.window = (self.window * 2).min(WINDOW_ORDERED_MAX);
+            self.window = (self.window * 2).min(self.window_max);
             self.part_rows = reply.rows.len();
             let costs = reply.reads.iter().filter_map(|read| read.scan);
             self.part_bytes = costs.map(|cost| cost.bytes as usize).sum();
@@ -321,7 +360,19 @@ impl<C: Caller> Router<C> {
     /// Reads one page.
     pub(super) async fn scan(&self, scan: v1::ScanRequest, deadline: Instant) -> Result<v1::ScanReply, Error> {
         let mut cursor = self.open_scan(scan, deadline).await?;
-        self.read_page(&mut cursor, true, deadline).await
+        match cursor.request.hold() {
+            v1::HoldAction::Unspecified => self.read_page(&mut cursor, true, deadline).await,
+            _ => Box::pin(self.act_on_hold(&cursor, deadline)).await,
+        }
+    }
+
+    /// As [`Self::scan_pages`]. If each page would be one moment, then all are the same one, however slowly they are taken.
+    pub fn iterate(
+        &self,
+        scan: v1::ScanRequest,
+        page_deadline: Duration,
+    ) -> impl Stream<Item = Result<v1::ScanReply, Error>> + Send + use<C> {
+        self.stream_pages(v1::ScanRequest { iterator: new_iterator(), moment: 0, ..scan }, page_deadline, true)
     }
 
     /// Reads all pages, each within `page_deadline`. Rows that were fetched ahead are kept for the next page.
@@ -332,11 +383,30 @@ impl<C: Caller> Router<C> {
         scan: v1::ScanRequest,
         page_deadline: Duration,
     ) -> impl Stream<Item = Result<v1::ScanReply, Error>> + Send + use<C> {
-        stream::unfold((self.clone(), Pages::Begin(Box::new(scan))), move |(router, pages)| {
+        self.stream_pages(scan, page_deadline, false)
+    }
+
+    /// With `renews`, the stream keeps the holds of its iterator.
+    fn stream_pages(
+        &self,
+        scan: v1::ScanRequest,
+        page_deadline: Duration,
+        renews: bool,
+    ) -> impl Stream<Item = Result<v1::ScanReply, Error>> + Send + use<C> {
+        let begin = (self.clone(), Pages::Begin(Box::new(scan)), None::<Renewal>);
+        stream::unfold(begin, move |(router, pages, mut renewal)| {
             Box::pin(async move {
                 let (page, pages) = router.turn_page(pages, page_deadline).await?;
+                match (&page, &pages, &renewal) {
+                    (Ok(page), Pages::Go(cursor), _) if renews => {
+                        router.renew_while_read(&mut renewal, &cursor.request, page)
+                    }
+                    (Ok(page), _, Some(renewal)) => renewal.note(page),
+                    _ => {}
+                }
+
                 let goes_on = page.as_ref().is_ok_and(|page| !page.next_page_token.is_empty());
-                Some((page, (router, if goes_on { pages } else { Pages::End })))
+                Some((page, if goes_on { (router, pages, renewal) } else { (router, Pages::End, None) }))
             })
         })
     }
@@ -363,6 +433,7 @@ impl<C: Caller> Router<C> {
                 return Some((ahead.next(&self.routing().map(), read).await, Pages::Ahead(ahead)));
             }
             Pages::Go(cursor) => cursor,
+            Pages::Begin(scan) if scan.hold != 0 => return Some((self.scan(*scan, deadline).await, Pages::End)),
             Pages::Begin(scan) => match self.open_scan(*scan, deadline).await {
                 Ok(mut cursor) => {
                     cursor.request.page_rows = cursor.request.page_rows.min(STREAM_PAGE_ROWS_MAX);
@@ -405,14 +476,16 @@ impl<C: Caller> Router<C> {
             return Err(Error::field("delimiter", "a scan with a delimiter cannot be split: parts would share groups"));
         }
         let token = scan.page_token.clone();
-        let mut cursor = self.open_scan(scan, deadline).await?;
+        let cursor = self.open_scan(scan, deadline).await?;
         let Some(rest) = cursor.progress.rest().filter(|_| cursor.keyspace.layout == Layout::Ordered) else {
             return Ok(vec![token]);
         };
-        let snapshot = Box::pin(self.share_snapshot(&mut cursor, deadline)).await?;
+        let at = Box::pin(self.snapshot_for_parts(&cursor, deadline)).await?;
         let map = self.routing().map();
         let starts = map.overlapping(cursor.keyspace.id, &rest).skip(1).map(|partition| partition.span.start.clone());
-        let token = |rest| page_token::encode(&cursor.query(), &Position { rest, limit: None, snapshot });
+        // Each part renews and releases holds of its own.
+        let snapshot = || at.map(|at| Snapshot { at, owner: new_iterator() });
+        let token = |rest| page_token::encode(&cursor.query(), &Position { rest, limit: None, snapshot: snapshot() });
         let mut tokens: Vec<Bytes> =
             query::split_span(&rest, &starts.collect::<Vec<_>>(), parts).into_iter().map(token).collect();
         if cursor.reverse {
@@ -448,6 +521,7 @@ impl<C: Caller> Router<C> {
             reverse,
             skips: scan.on_partition_failure() == v1::OnPartitionFailure::Skip,
             window: if keyspace.layout == Layout::Hashed { WINDOW_HASHED } else { 1 },
+            window_max: WINDOW_ORDERED_MAX,
             sharers,
             part_rows: 0,
             part_bytes: 0,
@@ -460,16 +534,23 @@ impl<C: Caller> Router<C> {
             beyond: None,
             past: None,
             snapshot: None,
+            has_snapshot_tokens: promise == Promise::AllPages
+                && scan.options.as_ref().is_some_and(|options| options.snapshot),
             request: scan,
         };
         if !token.is_empty() {
             let position = page_token::decode(&cursor.query(), &token)?;
-            if position.snapshot.is_some() != (promise == Promise::AllPages) {
-                let message = "the page token belongs to a scan with another choice of `snapshot`";
-                return Err(Error::new(ErrorKind::PageTokenInvalid, message).in_field("page_token"));
-            }
             cursor.continue_at(position.rest, position.limit);
-            position.snapshot.into_iter().for_each(|snapshot| cursor.read_snapshot(snapshot));
+            if let Some(snapshot) = position.snapshot {
+                if cursor.request.with_checks {
+                    return Err(Error::field("with_checks", "excludes the page token of a snapshot"));
+                }
+                cursor.has_snapshot_tokens = true;
+                cursor.read_snapshot(snapshot);
+            }
+        }
+        if promise == Promise::AllPages && cursor.snapshot.is_none() && cursor.request.moment != 0 {
+            cursor.read_snapshot(Snapshot { at: cursor.request.moment, owner: cursor.owner() });
         }
         Ok(cursor)
     }
@@ -521,9 +602,7 @@ impl<C: Caller> Router<C> {
                     unpack_rows(&mut answer)?;
                     cursor.note_part(&covered, &answer, is_alone);
                     cursor.learn_sizes(&map, &part, &covered, &answer);
-                    if cursor.request.with_checks {
-                        cursor.checks.add(&covered.span, &answer)?;
-                    }
+                    cursor.note_check(&covered, &answer)?;
                     details_bytes += answer.reads.iter().map(Message::encoded_len).sum::<usize>();
                     if cursor.request.packed {
                         answers.push((answer.rows.len(), answer.packed_rows));
@@ -540,6 +619,7 @@ impl<C: Caller> Router<C> {
                     details_bytes += missing.encoded_len();
                     reply.missing.push(missing);
                 }
+                Err(_) if cursor.stop_asking_ahead() => flight.clear(),
                 Err(error) => return Err(error),
             }
         }
@@ -585,15 +665,17 @@ impl<C: Caller> Router<C> {
         let locate = |map: &Map, _: &Op| Ok(query::partition_at(map, keyspace.id, &part.edge).map(|(id, _)| id));
         let tokens = (keyspace.layout == Layout::Hashed).then(|| query::tokens_to_pb(&part.tokens)).flatten();
         let read = self.partitions().read(&locate, &mut op, tokens, deadline).await;
-        read.map_err(|error| {
-            // The error of a node that answered names the partition itself.
-            let is_silent = matches!(error.kind(), ErrorKind::Unreachable | ErrorKind::DeadlineExceeded);
-            let partition = query::partition_at(&self.routing().map(), keyspace.id, &part.edge);
-            match partition.filter(|_| is_silent) {
-                Some((id, _)) => error.with("partition", id.0),
-                None => error,
-            }
-        })
+        read.map_err(|error| self.name_silent_partition(error, keyspace, part))
+    }
+
+    /// The error of a node that has answered names the partition itself.
+    pub(super) fn name_silent_partition(&self, error: Error, keyspace: KeyspaceInfo, part: &Part) -> Error {
+        let is_silent = matches!(error.kind(), ErrorKind::Unreachable | ErrorKind::DeadlineExceeded);
+        let partition = query::partition_at(&self.routing().map(), keyspace.id, &part.edge);
+        match partition.filter(|_| is_silent) {
+            Some((id, _)) => error.with("partition", id.0),
+            None => error,
+        }
     }
 }
 
@@ -609,6 +691,8 @@ fn promise_of(scan: &mut v1::ScanRequest) -> Result<Promise, Error> {
     match Promise::of(scan.options.as_mut()) {
         Promise::AllPages if scan.with_checks => Err(Error::field("options.snapshot", "excludes `with_checks`")),
         Promise::EachAnswer if scan.with_checks || skips => Ok(Promise::Separate),
+        Promise::EachAnswer if planted(Bug::PagesOfSeveralMoments) => Ok(Promise::EachAnswer),
+        Promise::EachAnswer if scan.iterator != 0 || scan.moment != 0 => Ok(Promise::AllPages),
         promise => Ok(promise),
     }
 }

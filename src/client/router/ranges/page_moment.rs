@@ -1,11 +1,8 @@
-//! Makes each page of a scan [one moment](crate::router::moment), or all pages together.
-//!
-//! A scan with `ReadOptions.snapshot` first reads a page as usual, which is often its only one. Otherwise it opens a snapshot of its
-//! range, and begins again. Its page tokens carry the time, so any node can continue it. The last page releases the history.
+//! Makes each page of a scan [one moment](crate::router::moment).
 
 use super::Cursor;
 use crate::{
-    progress::page_token::{self, Position, Snapshot},
+    progress::page_token::{self, Position},
     router::{
         Router,
         caller::Caller,
@@ -28,9 +25,9 @@ use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use tokio::time::Instant;
 
 /// One page, which can be read again from its beginning.
-struct PageReading<'a, C: Caller> {
+pub(super) struct PageReading<'a, C: Caller> {
     router: &'a Router<C>,
-    cursor: &'a mut Cursor,
+    pub(super) cursor: &'a mut Cursor,
     /// The keys, the limit and the offset that were left before the page.
     rest: Span,
     limit: Option<u64>,
@@ -45,23 +42,22 @@ struct PageReading<'a, C: Caller> {
 }
 
 impl<'a, C: Caller> PageReading<'a, C> {
-    fn new(router: &'a Router<C>, cursor: &'a mut Cursor, is_first: bool, deadline: Instant) -> Self {
-        let nothing = || Span::new(cursor.whole.start.clone(), Some(cursor.whole.start.clone()));
-        let rest = cursor.progress.rest().unwrap_or_else(nothing);
+    pub(super) fn new(router: &'a Router<C>, cursor: &'a mut Cursor, is_first: bool, deadline: Instant) -> Self {
+        let rest = cursor.rest();
         let limit = cursor.progress.limit();
         let offset = cursor.request.offset;
         Self { router, cursor, rest, limit, offset, is_first, reads: 0, was_handed_over: false, deadline }
     }
 
     /// Moves the cursor back to the beginning of the page.
-    fn rewind(&mut self) {
+    pub(super) fn rewind(&mut self) {
         self.cursor.restart(self.rest.clone(), self.limit);
         self.cursor.request.offset = self.offset;
         self.is_first = true;
     }
 
     /// Moves the cursor behind the page that was chosen, if it has read others.
-    fn finish(self, answer: Answer) -> Result<v1::ScanReply, Error> {
+    pub(super) fn finish(self, answer: Answer) -> Result<v1::ScanReply, Error> {
         let Answer::Scan(page) = answer else { return Err(mismatched()) };
         if (self.reads > 1 || self.was_handed_over) && !page.next_page_token.is_empty() {
             let next = page_token::decode(&self.cursor.query(), &page.next_page_token)?;
@@ -69,15 +65,6 @@ impl<'a, C: Caller> PageReading<'a, C> {
             self.cursor.request.offset = 0;
         }
         Ok(page)
-    }
-
-    /// Opens a snapshot of all keys that are left, and makes the cursor read it.
-    async fn open_snapshot(&mut self) -> Result<(), Error> {
-        let owner = moment::new_owner();
-        let at = self.router.open_snapshot(self, &Keys::Range(self.rest.clone()), owner).await?;
-        self.rewind();
-        self.cursor.read_snapshot(Snapshot { at, owner });
-        Ok(())
     }
 }
 
@@ -134,19 +121,15 @@ impl<C: Caller> Reading for PageReading<'_, C> {
         let page_token = if is_at_start { Bytes::new() } else { page_token::encode(&self.cursor.query(), &position) };
         let options = moment::options_for_node(self.cursor.request.options.as_ref());
         self.was_handed_over = true;
-        Some(Op::Scan(v1::ScanRequest { page_token, offset: self.offset, options, ..self.cursor.request.clone() }))
+        let scan =
+            v1::ScanRequest { page_token, offset: self.offset, options, iterator: 0, ..self.cursor.request.clone() };
+        Some(Op::Scan(scan))
     }
 }
 
 impl Cursor {
-    fn target(&self) -> Target {
+    pub(super) fn target(&self) -> Target {
         Target::new(self.keyspace, &self.request.keyspace, self.request.options.as_ref())
-    }
-
-    /// Reads all further pages at the time of a snapshot.
-    pub(super) fn read_snapshot(&mut self, snapshot: Snapshot) {
-        self.past = Some(v1::ReadOptions { at: snapshot.at, ..Default::default() });
-        self.snapshot = Some(snapshot);
     }
 }
 
@@ -164,7 +147,7 @@ impl<C: Caller> Router<C> {
                 let answer = self.read_one_moment(&mut reading).await?;
                 return reading.finish(answer);
             }
-            Promise::AllPages => return Box::pin(self.page_of_snapshot(cursor, is_first, deadline)).await,
+            Promise::AllPages => return Box::pin(self.page_of_moment(cursor, is_first, deadline)).await,
             // A replica may answer a difference with newer rows.
             Promise::AtTime => cursor.request.since.is_none(),
             Promise::Separate => false,
@@ -176,58 +159,15 @@ impl<C: Caller> Router<C> {
     }
 
     /// Reads a page as the options of the cursor say, whatever its moments are.
-    async fn read_parts(&self, cursor: &mut Cursor, is_first: bool, deadline: Instant) -> Result<v1::ScanReply, Error> {
-        match is_first {
-            true => self.first_page(cursor, deadline).await,
-            false => Box::pin(self.next_page(cursor, None, deadline)).await,
-        }
-    }
-
-    async fn page_of_snapshot(
+    pub(super) async fn read_parts(
         &self,
         cursor: &mut Cursor,
         is_first: bool,
         deadline: Instant,
     ) -> Result<v1::ScanReply, Error> {
-        if cursor.snapshot.is_none() {
-            let may_skip = cursor.skips;
-            let mut reading = PageReading::new(self, cursor, is_first, deadline);
-            if !may_skip {
-                let (answer, parts) = reading.read().await?;
-                if is_last_page(&answer) {
-                    // Read again, the rows may no longer fit into one page.
-                    let answer = self.make_one_moment(&mut reading, answer, parts).await?;
-                    if is_last_page(&answer) {
-                        return reading.finish(answer);
-                    }
-                }
-            }
-            reading.open_snapshot().await?;
+        match is_first {
+            true => self.first_page(cursor, deadline).await,
+            false => Box::pin(self.next_page(cursor, None, deadline)).await,
         }
-
-        let Snapshot { at, owner } = cursor.snapshot.ok_or_else(mismatched)?;
-        let mut answer = Answer::Scan(self.read_parts(cursor, is_first, deadline).await?);
-        let target = cursor.target();
-        moment::label_as_present(&mut answer, target.level, at);
-        if is_last_page(&answer) {
-            self.release_history(&target, &Keys::Range(cursor.whole.clone()), owner).await;
-        }
-        if let Answer::Scan(page) = answer { Ok(page) } else { Err(mismatched()) }
     }
-
-    /// Opens the snapshot of a scan that is divided into parts, unless it has one. No part may release it.
-    pub(super) async fn share_snapshot(
-        &self,
-        cursor: &mut Cursor,
-        deadline: Instant,
-    ) -> Result<Option<Snapshot>, Error> {
-        if cursor.promise == Promise::AllPages && cursor.snapshot.is_none() {
-            PageReading::new(self, cursor, true, deadline).open_snapshot().await?;
-        }
-        Ok(cursor.snapshot.map(Snapshot::shared))
-    }
-}
-
-fn is_last_page(answer: &Answer) -> bool {
-    matches!(answer, Answer::Scan(page) if page.next_page_token.is_empty())
 }

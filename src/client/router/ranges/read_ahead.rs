@@ -18,7 +18,7 @@
 //! * no lane but the first asks while the waiting pages take the budget;
 //! * an error counts only if the caller was waiting for that page from the beginning. Otherwise the page is asked for again.
 
-use super::key_sampler::KeySampler;
+use super::{holds::moment_of, key_sampler::KeySampler};
 use crate::{
     progress::page_token,
     query,
@@ -185,7 +185,7 @@ impl<'a> ReadAhead<'a> {
             let page = read(v1::ScanRequest { page_rows, ..self.request.clone() }, true).await?;
             self.large_pages = if is_large(&page) { LARGE_AFTER_PAGES } else { 0 };
             self.page_rows = self.rows_of_full(&page).unwrap_or(0);
-            self.request.page_token = page.next_page_token.clone();
+            self.continue_after(&page);
             return Ok(page);
         }
         if self.large_pages >= LARGE_AFTER_PAGES {
@@ -195,7 +195,7 @@ impl<'a> ReadAhead<'a> {
             let page = read(self.request.clone(), true).await?;
             self.large_pages = if is_large(&page) { self.large_pages + 1 } else { 0 };
             self.page_rows = rows_of(&page);
-            self.request.page_token = page.next_page_token.clone();
+            self.continue_after(&page);
             return Ok(page);
         }
         let mut reads = Vec::new();
@@ -222,12 +222,21 @@ impl<'a> ReadAhead<'a> {
         }
     }
 
-    /// The request for an empty last page, which releases the history of a snapshot. No lane knows that it is the last one.
+    fn continue_after(&mut self, page: &v1::ScanReply) {
+        self.request.page_token = page.next_page_token.clone();
+        self.request.moment = moment_of(page);
+        // Otherwise each further page would look for a moment of all pages again.
+        if self.request.moment == 0 {
+            self.request.iterator = 0;
+        }
+    }
+
+    /// The request that releases the holds of the scan, if it has any. No lane knows that it is the last one.
     fn end_of_snapshot(&self) -> Option<v1::ScanRequest> {
-        page_token::snapshot_of(&self.request.page_token).filter(|snapshot| snapshot.owner != 0)?;
-        let nothing = Span::new(self.whole.start.clone(), Some(self.whole.start.clone()));
-        let page_token = page_token::with_rest(&self.request.page_token, &nothing);
-        Some(v1::ScanRequest { page_token, ..self.request.clone() })
+        let owner =
+            page_token::snapshot_of(&self.request.page_token).map_or(self.request.iterator, |snapshot| snapshot.owner);
+        let release = || v1::ScanRequest { hold: v1::HoldAction::Release as i32, ..self.request.clone() };
+        (owner != 0 && self.request.moment != 0).then(release)
     }
 
     const fn page_rows_max(&self) -> u32 {
@@ -257,7 +266,14 @@ impl<'a> ReadAhead<'a> {
             let Some(rest) = page_token::rest_of(&self.request.page_token) else { return };
             self.whole = rest.clone();
             let partitions = map.overlapping(keyspace.id, &rest).take(self.reach.partitions).count();
-            let sampler = || KeySampler::new(&self.request, &rest, self.page_rows, self.window.pieces());
+            let sampler = || {
+                KeySampler::new(
+                    &v1::ScanRequest { iterator: 0, ..self.request.clone() },
+                    &rest,
+                    self.page_rows,
+                    self.window.pieces(),
+                )
+            };
             self.sampler = self.should_sample(partitions).then(sampler);
             self.lanes.push_back(Lane::of(rest, reverse));
         }
@@ -328,7 +344,7 @@ impl<'a> ReadAhead<'a> {
             let may_ask = is_awaited || at < ahead && !lane.has_failed && has_room;
             let Some(left) = lane.left.as_ref().filter(|_| may_ask && !lane.is_asking) else { continue };
             let page_token = page_token::with_part(&self.request.page_token, left);
-            let page = read(v1::ScanRequest { page_token, ..self.request.clone() }, is_awaited);
+            let page = read(v1::ScanRequest { page_token, iterator: 0, ..self.request.clone() }, is_awaited);
             lane.is_asking = true;
             lane.has_failed = false;
             in_flight += 1;

@@ -1,7 +1,7 @@
 //! Counts and range deletes: each partition of a range is asked once, and many at the same time.
 
 use super::super::{
-    KeyspaceInfo, Router,
+    KeyspaceInfo, Router, Steps,
     attempts::ATTEMPT_FACT,
     caller::Caller,
     mismatched,
@@ -24,11 +24,7 @@ use meridian_proto::{
     op::{Answer, Op},
     v1,
 };
-use std::{
-    hash::{DefaultHasher, Hash as _, Hasher as _},
-    sync::atomic::{AtomicU64, Ordering},
-    time::Duration,
-};
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use tokio::time::Instant;
 
 /// This many partitions are asked at the same time for each node of the cluster, within [`WINDOW`].
@@ -37,38 +33,6 @@ const WINDOW: (usize, usize) = (32, 1_024);
 
 /// How often a range is counted at most, if it keeps being split and merged into one partition again.
 const COUNT_ATTEMPTS_MAX: usize = 3;
-
-/// The time that a count, a range delete or a snapshot may take, and how far it has come.
-#[derive(Debug)]
-pub struct Steps {
-    /// The deadline of the whole, or the time for each partition.
-    limit: Result<Instant, Duration>,
-    done: AtomicU64,
-    expected: AtomicU64,
-}
-
-impl Steps {
-    pub(in crate::router) const fn until(deadline: Instant) -> Self {
-        Self { limit: Ok(deadline), done: AtomicU64::new(0), expected: AtomicU64::new(0) }
-    }
-
-    /// Gives each partition this much time, however many there are.
-    #[must_use]
-    pub const fn each_within(time: Duration) -> Self {
-        Self { limit: Err(time), done: AtomicU64::new(0), expected: AtomicU64::new(0) }
-    }
-
-    /// The number of answers so far, and about how many there will be.
-    #[must_use]
-    pub fn progress(&self) -> (u64, u64) {
-        (self.done.load(Ordering::Relaxed), self.expected.load(Ordering::Relaxed))
-    }
-
-    /// The deadline of a step that begins now.
-    pub(in crate::router) fn deadline(&self) -> Instant {
-        self.limit.unwrap_or_else(|time| Instant::now() + time)
-    }
-}
 
 /// The sum of the answers to a count.
 pub(super) struct Counted {
@@ -248,7 +212,7 @@ impl<C: Caller> Router<C> {
     /// # Errors
     /// The first error, and whether no other partition was being asked at that time.
     #[expect(clippy::result_large_err, reason = "it is returned once for a whole range")]
-    pub(super) async fn ask_all<T, F>(
+    pub(in crate::router) async fn ask_all<T, F>(
         &self,
         keyspace: KeyspaceInfo,
         whole: Span,
@@ -262,7 +226,7 @@ impl<C: Caller> Router<C> {
         let map = self.routing().map();
         let window = if is_in_turn { 1 } else { (map.node_count() * WINDOW_PER_NODE).clamp(WINDOW.0, WINDOW.1) };
         let positions = if keyspace.layout == Layout::Ordered { whole.clone() } else { Span::all() };
-        steps.expected.fetch_add(map.overlapping(keyspace.id, &positions).count() as u64, Ordering::Relaxed);
+        steps.expect(map.overlapping(keyspace.id, &positions).count() as u64);
         let mut progress = RangeProgress::new(keyspace.layout, whole, false, None);
         let mut flight = FuturesUnordered::new();
         while !progress.is_done() {
@@ -277,7 +241,7 @@ impl<C: Caller> Router<C> {
             };
             let (covered, answer) = result.map_err(|error| (error, flight.is_empty()))?;
             add(answer);
-            steps.done.fetch_add(1, Ordering::Relaxed);
+            steps.count_answer();
             progress.add_total(part.cell, &covered).map_err(|error| (error, false))?;
         }
         Ok(())

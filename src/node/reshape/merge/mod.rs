@@ -164,8 +164,13 @@ fn export(store: &kv::Store) -> Bytes {
     if state.len() as u64 <= MERGE_BYTES_MAX { state } else { store.export_with_history(0) }
 }
 
-/// Whether [`export`] would leave out changes that the keyspace still asks for.
+/// Whether [`export`] would leave out changes that the keyspace or a scan still asks for.
 fn shortens_history(node: &Node, here: &Partition) -> bool {
+    let ends_scan = |store: &kv::Store| store.holds_ranges() && store.history_bytes() > HISTORY_BYTES_MAX;
+    if here.group().read(|machine, _| ends_scan(machine.store())) {
+        return true;
+    }
+
     let history_ms = history_ms_of(node, here.id);
     let asked_after = version_at(node.now_ms().saturating_sub(history_ms));
     history_ms > 0

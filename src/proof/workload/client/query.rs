@@ -28,7 +28,8 @@ impl Client {
         };
 
         event.kind = Kind::Ok;
-        event.value = json!({"answer": answer, "states": states_of(&reads), "moment": moment_of(&reads, pages)});
+        let moment = moment_of(&reads, pages, self.settings.has_old_nodes);
+        event.value = json!({"answer": answer, "states": states_of(&reads), "moment": moment});
         event.srv = served_all(reads.iter().map(|read| served(read, None)));
 
         if event.session.is_some() {

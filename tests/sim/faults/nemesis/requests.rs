@@ -8,7 +8,7 @@ use meridian_base::{
 };
 use meridian_env::spawn;
 use meridian_node::{SplitAt, merge_partitions, split_partition};
-use meridian_placement::{Command, CreateKeyspace, Reply, SplitBy};
+use meridian_placement::{Command, CreateKeyspace, Reply, SplitBy, policies::SetQuota};
 use std::{
     collections::BTreeSet,
     sync::{Arc, atomic::Ordering},
@@ -38,6 +38,16 @@ impl Nemesis {
             replicas: 0,
             split_points: split_points(hashed, partitions),
             avoid: BTreeSet::new(),
+        }))
+    }
+
+    /// Limits the requests to a workload's keyspace. 0: no limit.
+    pub(super) fn set_rate(&self, work: usize, requests_per_s: u64) -> Option<u64> {
+        let name = self.0.plan.workloads.get(work)?.keyspace().to_owned();
+        self.drive(Command::SetQuota(SetQuota {
+            name,
+            requests_per_s_max: Some(requests_per_s),
+            ..SetQuota::default()
         }))
     }
 

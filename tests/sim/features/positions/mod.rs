@@ -99,7 +99,7 @@ impl Reader {
 
     /// `None` if a request fails.
     async fn read_snapshot(&mut self) -> Option<()> {
-        let open = Op::Snapshot(v1::SnapshotRequest { keyspaces: vec![KEYSPACE.into()] });
+        let open = Op::Snapshot(v1::SnapshotRequest { keyspaces: vec![KEYSPACE.into()], ..Default::default() });
         let Answer::Snapshot(snapshot) = self.send(open).await? else { panic!("no snapshot") };
         let options = v1::ReadOptions { at: snapshot.at, ..Default::default() };
         let keys = self.all_keys(options.clone()).await?;

@@ -1,6 +1,8 @@
 //! Strong reads of several partitions: what they cost, what they need, and what they leave behind. The random plans judge their
 //! answers beside faults.
 
+pub(crate) mod long_scans;
+
 use crate::{
     client::{DEADLINE, Writer, ask},
     dense::lost_majority::findings,
