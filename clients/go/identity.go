@@ -10,7 +10,7 @@ import (
 )
 
 // The lowest feature level of a cluster that this library can use. Below it, nodes would ignore parts of requests.
-const levelMin = 8
+const levelMin = 9
 
 var clusterIDForm = regexp.MustCompile(`^[[:graph:]]{1,128}$`)
 

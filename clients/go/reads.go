@@ -87,8 +87,8 @@ func At(version uint64) ReadOption {
 	return readOption(func(r *reading) { r.options.At = max(version, 1) })
 }
 
-// Snapshot makes a whole scan, count or GetMany show one moment, or fail. A scan must end within five minutes. The read
-// sees every write that was acknowledged before, at any level.
+// Snapshot makes a whole scan, count or GetMany show one moment at any level, or fail. The cursor of a [Page] then has that
+// moment too, for four minutes.
 func Snapshot() ReadOption {
 	return readOption(func(r *reading) { r.options.Snapshot = true })
 }
@@ -164,7 +164,7 @@ func (r *reading) needsSnapshot() bool { return r.options.Snapshot && r.options.
 
 func (r *reading) observe(infos ...*pb.ReadInfo) {
 	for _, info := range infos {
-		if r.isPieced && r.options.At == 0 && !r.options.Snapshot {
+		if r.isPieced && r.options.At == 0 && info.Moment == 0 && !r.options.Snapshot {
 			info.OneMoment = false
 		}
 		if r.named != nil {
@@ -268,7 +268,7 @@ func (g *getter) isUnconfirmed() bool {
 }
 
 // GetMany returns rows in the order of the keys, with nil for an absent one. A linearizable or lease read shows one
-// moment if it fits into one answer: 1,000 keys and 4 MiB.
+// moment. Beyond 1,000 keys or 4 MiB, that needs the right to read all rows from the lowest key to the highest.
 func (k Keyspace) GetMany(ctx context.Context, keys []string, options ...ReadOption) ([]*Row, error) {
 	c := k.begin(ctx, "getMany")
 	replies, err := k.getMany(c, keys, k.reading(options))
@@ -283,11 +283,31 @@ func (k Keyspace) GetMany(ctx context.Context, keys []string, options ...ReadOpt
 }
 
 func (k Keyspace) getMany(c call, keys []string, r *reading) ([]*pb.GetReply, *Error) {
+	if r.needsSnapshot() || len(keys) <= keysMax {
+		if replies, err := k.getPieces(c, keys, r, 0); replies != nil || err != nil {
+			return replies, err
+		}
+	}
+
+	h, err := k.holdKeys(c, keys, r)
+	if err != nil {
+		return nil, err
+	}
+	r.isPieced = true
+	if h == nil {
+		r.options.SeparateMoments = true
+		return k.getPieces(c, keys, r, 0)
+	}
+	defer h.end(true)
+	return k.getPieces(c, keys, r, h.scan.Moment)
+}
+
+// getPieces reads rows at a moment, or with 0 at present. It returns nil if they need a moment first.
+func (k Keyspace) getPieces(c call, keys []string, r *reading, moment uint64) ([]*pb.GetReply, *Error) {
 	replies, missing := make([]*pb.GetReply, len(keys)), make([]int, len(keys))
 	for index := range missing {
 		missing[index] = index
 	}
-	r.isPieced = len(keys) > keysMax
 	for len(missing) > 0 {
 		// A snapshot takes one request, which the node refuses if it is too large.
 		asked := missing
@@ -296,8 +316,7 @@ func (k Keyspace) getMany(c call, keys []string, r *reading) ([]*pb.GetReply, *E
 		}
 		missing = missing[len(asked):]
 
-		r.options.SeparateMoments = r.options.SeparateMoments || r.isPieced
-		get := &pb.BatchGetRequest{Keyspace: k.name, Options: &r.options, Partial: !r.needsSnapshot()}
+		get := &pb.BatchGetRequest{Keyspace: k.name, Options: &r.options, Partial: !r.needsSnapshot(), Moment: moment}
 		for _, index := range asked {
 			get.Keys = append(get.Keys, []byte(keys[index]))
 		}
@@ -308,7 +327,12 @@ func (k Keyspace) getMany(c call, keys []string, r *reading) ([]*pb.GetReply, *E
 			return nil, err
 		}
 
-		r.isPieced = r.isPieced || len(reply.GetBatchGet().GetUnanswered()) > 0
+		if !r.isPieced && len(reply.GetBatchGet().GetUnanswered()) > 0 {
+			if r.needsOneAnswer() && r.options.At == 0 {
+				return nil, nil
+			}
+			r.isPieced = true
+		}
 		for at, item := range reply.GetBatchGet().GetItems() {
 			if item.Read == nil {
 				// It did not fit into the answer.

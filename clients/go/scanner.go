@@ -35,6 +35,8 @@ type scanState struct {
 	routedPages int
 	// The key of the last row before the page token, or nil.
 	lastKey []byte
+	// Nil unless several pages are read at one moment.
+	hold *hold
 }
 
 var scanners = sync.Pool{New: func() any { return &scanner{} }}
@@ -59,7 +61,14 @@ func (k Keyspace) newScanner(keys Range, options []ReadOption) *scanner {
 	return s
 }
 
+// iterate makes all pages one moment, at a level at which each page is one.
+func (s *scanner) iterate() { s.scan.Iterator = newIterator() }
+
 func (s *scanner) release() {
+	if s.hold != nil {
+		// The cursor of a snapshot can still be used.
+		s.hold.end(s.hasMore && !s.options.Snapshot)
+	}
 	s.scanState = scanState{}
 	s.page.reset()
 	scanners.Put(s)
@@ -106,6 +115,11 @@ func (s *scanner) nextPage(c call) *Error {
 		s.routedPages = routedPagesMax
 		return s.nextPage(c)
 	}
+	if s.needsIterator() {
+		s.isPieced = true
+		s.iterate()
+		return s.nextPage(c)
+	}
 
 	s.acceptPage()
 	if rest != nil {
@@ -115,14 +129,39 @@ func (s *scanner) nextPage(c call) *Error {
 }
 
 func (s *scanner) acceptPage() {
-	isCutShort := len(s.page.nextToken) > 0 && s.page.rowCount < uint64(s.scan.PageRows)
-	s.isPieced = s.isPieced || isCutShort
+	s.isPieced = s.isPieced || s.isCutShort()
 	s.observe(s.page.reads...)
 	s.scan.PageToken = s.page.nextToken
 	s.hasMore = len(s.scan.PageToken) > 0
 	if s.hasMore && s.page.rowCount > 0 {
 		s.lastKey = s.page.lastKey()
 	}
+
+	if s.hold != nil {
+		s.hold.advance(s.scan.PageToken)
+	} else if s.scan.Iterator != 0 && s.hasMore {
+		s.keepMoment()
+	}
+}
+
+// isCutShort reports whether the answer has fewer rows than were asked for, although more follow.
+func (s *scanner) isCutShort() bool {
+	return len(s.page.nextToken) > 0 && s.page.rowCount < uint64(s.scan.PageRows)
+}
+
+// keepMoment takes the moment from the first page of an iterator. A weak or degraded page has none.
+func (s *scanner) keepMoment() {
+	if s.scan.Moment = momentOf(s.page.reads); s.scan.Moment == 0 {
+		s.scan.Iterator = 0
+	} else {
+		s.hold = newHold(s.client, &s.scan)
+	}
+}
+
+// needsIterator reports whether a page of the program needs several answers, which are not one moment yet.
+func (s *scanner) needsIterator() bool {
+	isFirst := !s.isPieced && s.scan.Iterator == 0 && momentOf(s.page.reads) == 0
+	return isFirst && s.isCutShort() && s.needsOneAnswer() && s.options.At == 0
 }
 
 func (s *scanner) isShort() bool {

@@ -11,8 +11,8 @@ import (
 // The most rows in one answer.
 const pageRowsMax = 10_000
 
-// Scan returns the rows of a range in the order of their keys. It fetches them in pages. At a strong level, each page
-// shows one moment, and with [Snapshot] all show the same one. A long scan reads up to 8 MiB ahead. It ends after an error.
+// Scan returns the rows of a range in the order of their keys. It fetches them in pages. At a strong level, all pages
+// show one moment, however slow the loop is. A long scan reads up to 8 MiB ahead. It ends after an error.
 //
 // You may keep and change values. A value keeps up to 8 KiB of its neighbours in memory, so copy it if you keep only few.
 func (k Keyspace) Scan(ctx context.Context, keys Range, options ...ReadOption) iter.Seq2[Row, error] {
@@ -31,6 +31,7 @@ func (k Keyspace) scan(c call, keys Range, options []ReadOption, take func(Row) 
 	}
 	s := k.newScanner(keys, options)
 	defer s.release()
+	s.iterate()
 	pages := newReadAhead(s)
 	defer pages.close()
 	for isFirst := true; s.hasMore; isFirst = false {
@@ -55,7 +56,8 @@ type Page struct {
 }
 
 // Page returns the next rows of a range: exactly `size`, unless the range ends. The cursor is empty for the first page,
-// and [Page.Next] for the others. Programs in other languages can continue it.
+// and [Page.Next] for the others. It works at any later time, and in programs in other languages. At a strong level, each
+// page shows a moment of its own.
 func (k Keyspace) Page(ctx context.Context, keys Range, size int, cursor string, options ...ReadOption) (Page, error) {
 	c := k.begin(ctx, "page")
 	page, err := k.page(c, keys, size, cursor, options)
@@ -74,7 +76,9 @@ func (k Keyspace) page(c call, keys Range, size int, cursor string, options []Re
 	s := k.newScanner(keys, options)
 	defer s.release()
 	s.scan.PageToken = token
-	s.isPieced = size > pageRowsMax
+	if s.isPieced = size > pageRowsMax; s.isPieced {
+		s.iterate()
+	}
 	var rows []Row
 	add := func(row Row) bool {
 		rows = append(rows, row)

@@ -8,8 +8,8 @@ import grpc
 
 from runner.api import channel_to, topology
 
-#: The lowest feature level that the libraries accept.
-LEVEL_MIN = 8
+#: The lowest feature level that Go, TypeScript and Java accept. Rust and Python route by themselves, and accept one less.
+LEVEL_MIN = 9
 
 
 class Server(grpc.GenericRpcHandler):

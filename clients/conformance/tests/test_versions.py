@@ -44,6 +44,7 @@ def relay(single):
 
 def test_a_cluster_at_level_7_is_refused_before_any_write_is_sent(single, relay, running):
     keyspace = single.keyspace()
+    relay.level = 7
 
     def test(program):
         limits = itertools.count(1500, 1500)

@@ -67,8 +67,8 @@ export class Keyspace {
   }
 
   /**
-   * Returns rows in the order of the keys. A linearizable or lease read shows one moment if it fits into one answer:
-   * 1,000 keys and 4 MiB.
+   * Returns rows in the order of the keys. A linearizable or lease read shows one moment. Beyond 1,000 keys or 4 MiB,
+   * that needs the right to read all rows from the lowest key to the highest.
    */
   async getMany(keys: readonly Key[], options: ReadOptions = {}): Promise<(Row | undefined)[]> {
     check(options, READ);
@@ -173,14 +173,14 @@ export class Keyspace {
   }
 
   /**
-   * Returns the rows of a range in the order of their keys. It fetches them in pages. At a strong level, each page
-   * shows one moment, and with `snapshot` all show the same one. A long scan reads up to about 25 MiB ahead. The timeout is
-   * for each page.
+   * Returns the rows of a range in the order of their keys. It fetches them in pages. At a strong level, all pages
+   * show one moment, however slow the loop is. A long scan reads up to about 25 MiB ahead. The timeout is for each page.
    */
   async *scan(options: ListOptions & ReadOptions = {}): AsyncGenerator<Row, void> {
     check(options, SCAN);
     const reading = new Reading(this.#calls, this.name, options);
-    const pages = new ReadAhead(new Scanner(reading, scanOf(options)));
+    const scanner = new Scanner(reading, scanOf(options)).iterate();
+    const pages = new ReadAhead(scanner);
     try {
       do {
         const page = await this.#calls.run('scan', this.name, options, (plan) => pages.next(plan));
@@ -188,12 +188,14 @@ export class Keyspace {
       } while (pages.hasMore);
     } finally {
       pages.close();
+      scanner.close();
     }
   }
 
   /**
    * Returns the next rows of a range: exactly `size`, unless the range ends. The cursor is {@link Page.next} of the page
-   * before. Programs in other languages can continue it.
+   * before. It works at any later time, and in programs in other languages. At a strong level, each page shows a moment
+   * of its own.
    */
   async page(options: ListOptions & ReadOptions & { size: number; cursor?: string | undefined }): Promise<Page> {
     check(options, { ...LIST, ...READ, size: COUNT, cursor: HEX });
@@ -202,12 +204,17 @@ export class Keyspace {
     const request = { ...scanOf(options), pageToken: Buffer.from(options.cursor ?? '', 'hex') };
     const scanner = new Scanner(reading, request);
     reading.isPieced = options.size > PAGE_ROWS_MAX;
+    if (reading.isPieced) scanner.iterate();
     return this.#calls.run('page', this.name, options, async (plan) => {
       const items: Row[] = [];
-      do {
-        request.pageRows = Math.min(options.size - items.length, PAGE_ROWS_MAX);
-        for (const row of (await scanner.next(plan)).rows) items.push(row);
-      } while (scanner.hasMore && items.length < options.size);
+      try {
+        do {
+          request.pageRows = Math.min(options.size - items.length, PAGE_ROWS_MAX);
+          for (const row of (await scanner.next(plan)).rows) items.push(row);
+        } while (scanner.hasMore && items.length < options.size);
+      } finally {
+        scanner.close();
+      }
       return { items, next: request.pageToken.toString('hex') || undefined };
     });
   }

@@ -4,10 +4,11 @@ import type { Calls, Plan } from './calls.js';
 import type { Route } from './connection/routes.js';
 import type { Place, RangePlace } from './connection/table.js';
 import { errorOf } from './errors.js';
-import type { GetReply } from './generated/meridian/v1/kv.js';
+import { type GetReply, HoldAction, ScanRequest } from './generated/meridian/v1/kv.js';
 import * as types from './generated/meridian/v1/types.js';
 import { CALL, type CallOptions, FLAG, FUNCTION, type Rules, TIME, VERSION, instanceOf, millisOf } from './options.js';
 import { NO_BYTES, isBeyond, restAbove } from './scan/covered.js';
+import { Hold } from './scan/hold.js';
 import { Session, observe } from './session.js';
 
 /** The most keys in one `BatchGet`. */
@@ -114,8 +115,8 @@ export interface ReadOptions extends CallOptions {
   /** Reads the rows as they were at a version: that of a write, or of {@link Client.snapshot}. */
   at?: bigint;
   /**
-   * Makes a whole scan, count or `getMany` show one moment, or fail. A scan must end within five minutes. The read sees
-   * every write that was acknowledged before, at any level.
+   * Makes a whole scan, count or `getMany` show one moment at any level, or fail. The cursor of a page then has that
+   * moment too, for four minutes.
    */
   snapshot?: boolean;
   /**
@@ -185,7 +186,7 @@ export class Reading {
     if (!info || !this.given.onRead) return;
     const { node, partition, consistency, degraded, staleness: { none, atMostUs } = {} } = info;
     const stalenessMs = none ? 0 : atMostUs === undefined ? undefined : Number(atMostUs) / 1000;
-    const hasOneTime = this.options.snapshot || this.options.at > 0n;
+    const hasOneTime = this.options.snapshot || this.options.at > 0n || info.moment > 0n;
     this.given.onRead({
       node,
       partition,
@@ -255,20 +256,54 @@ export class Reading {
   }
 
   async getMany(plan: Plan, keys: Buffer[]): Promise<GetReply[]> {
+    const mayFit = this.#needsSnapshot || keys.length <= KEYS_MAX;
+    const replies = mayFit ? await this.#getPieces(plan, keys, 0n) : undefined;
+    if (replies) return replies;
+
+    const hold = await this.#holdKeys(plan, keys);
+    this.isPieced = true;
+    this.options.separateMoments ||= !hold;
+    try {
+      return (await this.#getPieces(plan, keys, hold?.scan.moment ?? 0n))!;
+    } finally {
+      hold?.end(true);
+    }
+  }
+
+  /** Finds a moment for rows that need several answers, if the level promises one. */
+  async #holdKeys(plan: Plan, keys: Buffer[]): Promise<Hold | undefined> {
+    if (!this.needsOneAnswer) return undefined;
+    const { keyspace, options } = this;
+    const bound = (order: number) => ({
+      key: keys.reduce((one, other) => (one.compare(other) === order ? one : other)),
+      inclusive: true,
+    });
+    const range = { lower: bound(-1), upper: bound(1) };
+    const hold = HoldAction.HOLD_ACTION_OPEN;
+    const request = ScanRequest.create({ keyspace, options, range, limit: 1n, iterator: randomOwner(), hold });
+
+    const { scan } = await this.calls.send(plan, { scan: request });
+    request.moment = scan!.reads[0]?.moment ?? 0n;
+    return request.moment ? new Hold(this.calls, request) : undefined;
+  }
+
+  /** Reads rows at a moment, or with 0 at present. Returns undefined if they need a moment first. */
+  async #getPieces(plan: Plan, keys: Buffer[], moment: bigint): Promise<GetReply[] | undefined> {
     const { keyspace, options } = this;
     const replies = new Array<GetReply>(keys.length);
     const missing = [...keys.keys()];
     // A snapshot takes one request, which the node refuses if it is too large.
     const partial = !this.#needsSnapshot;
-    this.isPieced = keys.length > KEYS_MAX;
     while (missing.length > 0) {
       const asked = missing.splice(partial ? -KEYS_MAX : 0);
-      options.separateMoments ||= this.isPieced;
-      const request = { keyspace, options, keys: asked.map((index) => keys[index]!), partial };
+      const request = { keyspace, options, keys: asked.map((index) => keys[index]!), partial, moment };
       const route = this.route({ keyspace, key: request.keys[0]! });
       const { batchGet } = await this.calls.send(plan, { batchGet: request }, route);
 
-      this.isPieced ||= batchGet!.unanswered.length > 0;
+      if (!this.isPieced && batchGet!.unanswered.length > 0) {
+        if (this.needsOneAnswer) return undefined;
+        this.isPieced = true;
+      }
       for (const [at, item] of batchGet!.items.entries()) {
         // An item without `read` did not fit into the answer.
         if (item.read) replies[asked[at]!] = item;

@@ -199,7 +199,7 @@ def folders(p):
     assert keys(p, delimiter="/", keysOnly=True) == ["k/a", "k/b/", "k/c"]
 
 
-@row("ranges", "pages with a cursor", "pages, page_token | pages, page_token | Page | page | page")
+@row("ranges", "pages with a cursor", "page, page_token | page, page_token | Page | page | page")
 def pages(p):
     listing = {"prefix": "k/", "delimiter": "/", "size": 2}
     first = p("page", token="", **listing)

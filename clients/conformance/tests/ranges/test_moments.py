@@ -68,18 +68,39 @@ def test_no_read_sees_half_of_a_batch(layout, cluster, running):
         each(programs, test)
 
 
-def test_a_long_scan_with_a_snapshot_is_one_moment(single, running):
-    keyspace = single.keyspace(*LAYOUTS["ordered"])
+@pytest.mark.parametrize("layout", LAYOUTS)
+def test_a_read_that_needs_several_answers_is_one_moment(layout, single, running):
+    keyspace = single.keyspace(*LAYOUTS[layout])
     between = [(f"row/m{number:04}", "-") for number in range(2500)]
     single.load(keyspace, between)
     programs = connect(running, single.addresses, keyspace)
 
     def test(program):
-        for _ in range(3):
-            rows = program("scan", prefix="row/", snapshot=True)
+        for options in {}, {"level": "lease", "reverse": True}, {"snapshot": True}:
+            rows = program("scan", prefix="row/", **options)
             assert len(rows) == len(between) + len(KEYS) + 1, program.language
             assert len({value for _, value in rows} - {"-"}) == 1, program.language
+            values = program("getMany", keys=[*KEYS[:3], *(key for key, _ in between), *KEYS[3:]])
+            assert len(set(values) - {"-"}) == 1, program.language
         assert program.fails("getMany", keys=[key for key, _ in between], snapshot=True).kind == "BATCH_TOO_LARGE"
+
+    with moving(programs[0]):
+        each(programs, test)
+
+
+def test_a_page_or_a_get_of_large_rows_is_one_moment(single, running):
+    keyspace = single.keyspace(*LAYOUTS["ordered"])
+    between = [(f"row/m{number}", "-" * 600_000) for number in range(8)]
+    single.load(keyspace, between)
+    programs = connect(running, single.addresses, keyspace)
+
+    def test(program):
+        values = program("getMany", keys=[*KEYS[:3], *(key for key, _ in between), *KEYS[3:]])
+        assert len(set(values)) == 2, program.language
+        # A page of Rust and Python is always one answer.
+        if not program.has_router:
+            rows = program("page", prefix="row/", size=100, token="")["rows"]
+            assert len({value for _, value in rows if value[0] != "-"}) == 1, program.language
 
     with moving(programs[0]):
         each(programs, test)

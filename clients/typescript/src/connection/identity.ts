@@ -3,7 +3,7 @@ import { PAUSE_MAX_MS } from '../pauses.js';
 import type { Link } from './link.js';
 
 /** The lowest feature level of a cluster that this library can use. Below it, nodes would ignore parts of requests. */
-const LEVEL_MIN = 8;
+const LEVEL_MIN = 9;
 
 /** A keyspace or a lease. */
 export interface Owned {

@@ -2,8 +2,9 @@ import type { Plan } from '../calls.js';
 import type { Route } from '../connection/routes.js';
 import { Order, type ScanReply, type ScanRequest } from '../generated/meridian/v1/kv.js';
 import type { KeyRange } from '../generated/meridian/v1/types.js';
-import { type Reading, Row } from '../reads.js';
+import { randomOwner, type Reading, Row } from '../reads.js';
 import { restAbove, restBelow } from './covered.js';
+import { Hold } from './hold.js';
 import { unpack } from './packed.js';
 
 /** The highest limit of a scan that names its partition: one page. */
@@ -29,6 +30,7 @@ export class Scanner {
   hasMore = true;
   #routedPages = 0;
   #lastKey: Buffer | undefined;
+  #hold: Hold | undefined;
 
   /** It changes the request. */
   constructor(
@@ -38,6 +40,18 @@ export class Scanner {
     request.keyspace = reading.keyspace;
     request.options = reading.options;
     request.packed = true;
+  }
+
+  /** Makes all pages one moment, at a level at which each page is one. Call {@link close} at the end. */
+  iterate(): this {
+    this.request.iterator = randomOwner();
+    return this;
+  }
+
+  close(): void {
+    // The cursor of a snapshot can still be used.
+    this.#hold?.end(this.hasMore && !this.reading.options.snapshot);
+    this.#hold = undefined;
   }
 
   /** Reads a page, and moves the request on to the next one. */
@@ -52,6 +66,10 @@ export class Scanner {
     if (rest && reading.needsOneAnswer) {
       this.#routedPages = ROUTED_PAGES_MAX;
       return this.next(plan);
+    }
+    if (this.#needsIterator(scan!, rows.length)) {
+      reading.isPieced = true;
+      return this.iterate().next(plan);
     }
 
     reading.observeRoute(route, scan!.reads[0]);
@@ -70,12 +88,31 @@ export class Scanner {
 
   accept(reply: ScanReply, rows = rowsOf(reply)): ScanPage {
     const { reads, checks, nextPageToken } = reply;
-    this.reading.isPieced ||= nextPageToken.length > 0 && rows.length < this.request.pageRows;
+    this.reading.isPieced ||= this.#isCutShort(reply, rows.length);
     reads.forEach(this.reading.observe);
     this.request.pageToken = nextPageToken;
     this.hasMore = nextPageToken.length > 0;
     if (this.hasMore) this.#lastKey = rows.at(-1)?.key ?? this.#lastKey;
+    if (this.hasMore && this.request.iterator && !this.#hold) this.#keepMoment(reads[0]?.moment ?? 0n);
     return { rows, reads, checks };
+  }
+
+  /** Takes the moment from the first page of an iterator. A weak or degraded page has none. */
+  #keepMoment(moment: bigint): void {
+    this.request.moment = moment;
+    if (moment) this.#hold = new Hold(this.reading.calls, this.request);
+    else this.request.iterator = 0n;
+  }
+
+  /** Whether an answer has fewer rows than were asked for, although more follow. */
+  #isCutShort({ nextPageToken }: ScanReply, rows: number): boolean {
+    return nextPageToken.length > 0 && rows < this.request.pageRows;
+  }
+
+  /** Whether a page of the program needs several answers, which are not one moment yet. */
+  #needsIterator(reply: ScanReply, rows: number): boolean {
+    const isFirst = !this.reading.isPieced && !this.request.iterator && !reply.reads[0]?.moment;
+    return isFirst && this.#isCutShort(reply, rows) && this.reading.needsOneAnswer;
   }
 
   #isShort(): boolean {

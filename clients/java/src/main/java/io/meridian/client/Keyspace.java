@@ -51,8 +51,8 @@ public final class Keyspace<K> {
     }
 
     /**
-     * Returns rows in the order of the keys. A linearizable or lease read shows one moment if it fits into one answer: 1,000 keys
-     * and 4 MiB.
+     * Returns rows in the order of the keys. A linearizable or lease read shows one moment. Beyond 1,000 keys or 4 MiB, that
+     * needs the right to read all rows from the lowest key to the highest.
      */
     public List<Optional<Row<K>>> getMany(List<K> keys) {
         return getMany(keys, Read.DEFAULT);
@@ -104,9 +104,9 @@ public final class Keyspace<K> {
     }
 
     /**
-     * Returns the rows of a range in the order of their keys. It fetches them in pages. At a strong level, each page shows one
-     * moment, and with {@link Read#snapshot} all show the same one. A long
-     * scan reads up to 8 MiB ahead. If you stop early, that memory is free when you close the stream, or after 5 seconds.
+     * Returns the rows of a range in the order of their keys. It fetches them in pages. At a strong level, all pages show one
+     * moment, however slow the reader is. A long scan reads up to 8 MiB ahead. If you stop early, close the stream: that
+     * frees this memory, and the old rows that nodes keep for it.
      */
     public Stream<Row<K>> scan(Range<K> range) {
         return scan(range, Read.DEFAULT);
@@ -122,7 +122,8 @@ public final class Keyspace<K> {
 
     /**
      * Returns the next rows of a range: exactly {@code size}, unless the range ends. The cursor is empty or null for the
-     * first page, and {@link Page#next} for the others. Programs in other languages can continue it.
+     * first page, and {@link Page#next} for the others. It works at any later time, and in programs in other languages.
+     * At a strong level, each page shows a moment of its own.
      */
     public Page<K> page(Range<K> range, int size, String cursor) {
         return page(range, size, cursor, Read.DEFAULT);

@@ -63,8 +63,8 @@ public final class Read {
     }
 
     /**
-     * Makes a whole scan, count or get of many keys show one moment, or fail. A scan must end within five minutes. The read sees
-     * every write that was acknowledged before.
+     * Makes a whole scan, count or get of many keys show one moment, or fail. The cursor of a page then has that moment too,
+     * for four minutes.
      */
     public static Read snapshot() {
         return linearizable().with(o -> o.setSnapshot(true));
@@ -95,7 +95,8 @@ public final class Read {
         if (needsSnapshot() || options.getAt() != 0 || report == DEFAULT.report) {
             return this;
         }
-        return onRead(info -> report.accept(info.toBuilder().clearOneMoment().build()));
+        return onRead(info -> report.accept(
+                info.getMoment() != 0 ? info : info.toBuilder().clearOneMoment().build()));
     }
 
     /** Waits in the queue of a lock, or leaves it. */

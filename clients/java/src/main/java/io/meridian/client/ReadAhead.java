@@ -43,7 +43,7 @@ final class ReadAhead implements Iterator<Row<ByteString>>, AutoCloseable {
 
     ReadAhead(Rows<?> rows, Range<?> range, Read read) {
         this.rows = rows;
-        scanner = new Scanner(rows, range.scan(), read);
+        scanner = new Scanner(rows, range.scan(), read).iterate();
     }
 
     @Override
@@ -68,6 +68,11 @@ final class ReadAhead implements Iterator<Row<ByteString>>, AutoCloseable {
 
     @Override
     public void close() {
+        closeStream();
+        scanner.close();
+    }
+
+    private void closeStream() {
         PageStream open = stream;
         if (open != null) {
             open.close();
@@ -122,7 +127,7 @@ final class ReadAhead implements Iterator<Row<ByteString>>, AutoCloseable {
     }
 
     private void fallBack() {
-        close();
+        closeStream();
         stream = null;
         singles = 0;
         singlesNeeded = streamedPages >= STREAM_PAGES_MIN || hasChangedSource ? 1 : 2 * singlesNeeded;

@@ -6,25 +6,32 @@ import io.meridian.client.internal.Calls;
 import io.meridian.client.internal.Errors;
 import io.meridian.client.internal.Identity;
 import io.meridian.client.internal.Plan;
+import io.meridian.client.internal.Reader;
 import io.meridian.client.internal.routing.Table.Part;
+import io.meridian.client.internal.scans.Hold;
 import io.meridian.v1.BatchGetReply;
 import io.meridian.v1.BatchGetRequest;
 import io.meridian.v1.BatchRequest;
+import io.meridian.v1.Bound;
 import io.meridian.v1.Consistency;
 import io.meridian.v1.CountRequest;
 import io.meridian.v1.DeleteRangeRequest;
 import io.meridian.v1.GetReply;
 import io.meridian.v1.GetRequest;
+import io.meridian.v1.HoldAction;
+import io.meridian.v1.KeyRange;
 import io.meridian.v1.ReadInfo;
 import io.meridian.v1.ReadOptions;
 import io.meridian.v1.Reply;
 import io.meridian.v1.Request;
+import io.meridian.v1.ScanRequest;
 import io.meridian.v1.WriteReply;
 import io.meridian.v1.WriteSession;
 import java.time.Duration;
 import java.time.Instant;
 import java.util.ArrayDeque;
 import java.util.ArrayList;
+import java.util.Collections;
 import java.util.HexFormat;
 import java.util.List;
 import java.util.Optional;
@@ -112,15 +119,60 @@ record Rows<K>(Calls calls, String name, Function<ByteString, K> keys, Session s
     }
 
     CompletableFuture<List<GetReply>> getMany(Plan plan, List<ByteString> all, Read read) {
-        var missing = new ArrayDeque<>(IntStream.range(0, all.size()).boxed().toList());
-        Read each = all.size() > KEYS_MAX ? read.separateMoments().pieced() : read;
-        return getMissing(plan, all, each, missing, new GetReply[all.size()]);
+        boolean mayFit = read.needsSnapshot() || all.size() <= KEYS_MAX;
+        return mayFit ? getMissing(plan, new OpenGet(all, 0), read) : getInPieces(plan, all, read);
     }
 
-    private CompletableFuture<List<GetReply>> getMissing(
-            Plan plan, List<ByteString> all, Read read, ArrayDeque<Integer> missing, GetReply[] replies) {
+    /** A get of many keys that is under way. {@code moment} is 0 for the present. */
+    private record OpenGet(List<ByteString> keys, long moment, ArrayDeque<Integer> missing, GetReply[] replies) {
+        OpenGet(List<ByteString> keys, long moment) {
+            this(
+                    keys,
+                    moment,
+                    new ArrayDeque<>(IntStream.range(0, keys.size()).boxed().toList()),
+                    new GetReply[keys.size()]);
+        }
+    }
+
+    /** Whether several answers of this read have to be one moment. */
+    private boolean needsMoment(Read read) {
+        ReadOptions options = options(read);
+        return Scanner.needsOneAnswer(options) && options.getAt() == 0;
+    }
+
+    /** Reads rows that need several answers. If the level promises one moment, it first finds one. */
+    private CompletableFuture<List<GetReply>> getInPieces(Plan plan, List<ByteString> all, Read read) {
+        Read separate = read.separateMoments().pieced();
+        if (!needsMoment(read)) {
+            return getMissing(plan, new OpenGet(all, 0), separate);
+        }
+
+        var order = ByteString.unsignedLexicographicalComparator();
+        var range = KeyRange.newBuilder()
+                .setLower(Bound.newBuilder().setKey(Collections.min(all, order)).setInclusive(true))
+                .setUpper(Bound.newBuilder().setKey(Collections.max(all, order)).setInclusive(true));
+        var open = ScanRequest.newBuilder()
+                .setKeyspace(name)
+                .setRange(range)
+                .setOptions(options(read))
+                .setLimit(1)
+                .setIterator(Hold.newIterator())
+                .setHold(HoldAction.HOLD_ACTION_OPEN);
+
+        return calls.reader.scan(plan, open.build(), null, Reader.UNROUTED).thenCompose(answer -> {
+            long moment = Hold.momentOf(answer.reply().getScan());
+            if (moment == 0) {
+                return getMissing(plan, new OpenGet(all, 0), separate);
+            }
+            Hold hold = Hold.of(calls, open.setMoment(moment).build());
+            return getMissing(plan, new OpenGet(all, moment), read).whenComplete((_, _) -> hold.end(true));
+        });
+    }
+
+    private CompletableFuture<List<GetReply>> getMissing(Plan plan, OpenGet open, Read read) {
+        ArrayDeque<Integer> missing = open.missing();
         if (missing.isEmpty()) {
-            return CompletableFuture.completedFuture(List.of(replies));
+            return CompletableFuture.completedFuture(List.of(open.replies()));
         }
         // A snapshot takes one request, which the node refuses if it is too large.
         int count = read.needsSnapshot() ? missing.size() : Math.min(missing.size(), KEYS_MAX);
@@ -128,15 +180,20 @@ record Rows<K>(Calls calls, String name, Function<ByteString, K> keys, Session s
         var get = BatchGetRequest.newBuilder()
                 .setKeyspace(name)
                 .setOptions(options(read))
+                .setMoment(open.moment())
                 .setPartial(!read.needsSnapshot());
-        asked.forEach(index -> get.addKeys(all.get(index)));
+        asked.forEach(index -> get.addKeys(open.keys().get(index)));
         return calls.reader.getMany(plan, get.build()).thenCompose(answer -> {
             BatchGetReply reply = answer.reply().getBatchGet();
-            Read rest = reply.getUnansweredCount() > 0 ? read.separateMoments().pieced() : read;
+            boolean needsMore = reply.getUnansweredCount() > 0 && open.moment() == 0;
+            if (needsMore && needsMoment(read)) {
+                return getInPieces(plan, open.keys(), read);
+            }
+            Read rest = needsMore ? read.separateMoments().pieced() : read;
 
             for (int at = 0; at < asked.size(); at++) {
                 GetReply item = reply.getItems(at);
-                replies[asked.get(at)] = item;
+                open.replies()[asked.get(at)] = item;
                 // An item without this did not fit into the answer.
                 if (item.hasRead()) {
                     observe(rest, item.getRead(), null);
@@ -144,7 +201,7 @@ record Rows<K>(Calls calls, String name, Function<ByteString, K> keys, Session s
                     missing.add(asked.get(at));
                 }
             }
-            return getMissing(plan, all, rest, missing, replies);
+            return getMissing(plan, open, rest);
         });
     }
 
@@ -158,8 +215,9 @@ record Rows<K>(Calls calls, String name, Function<ByteString, K> keys, Session s
             throw new IllegalArgumentException("a page has at least one row");
         }
         var scan = range.scan().setPageToken(tokenOf(cursor == null ? "" : cursor));
-        Read each = size > PAGE_ROWS_MAX ? read.pieced() : read;
-        return fill(plan, new Scanner(this, scan, each), size, new ArrayList<>());
+        var scanner = new Scanner(this, scan, read);
+        return fill(plan, size > PAGE_ROWS_MAX ? scanner.inPieces() : scanner, size, new ArrayList<>())
+                .whenComplete((_, _) -> scanner.close());
     }
 
     private CompletableFuture<Page<K>> fill(Plan plan, Scanner scanner, int size, List<Row<K>> rows) {

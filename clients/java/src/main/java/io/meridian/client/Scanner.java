@@ -6,6 +6,7 @@ import io.meridian.client.internal.Plan;
 import io.meridian.client.internal.Reader;
 import io.meridian.client.internal.routing.Bounds;
 import io.meridian.client.internal.routing.Table.Part;
+import io.meridian.client.internal.scans.Hold;
 import io.meridian.v1.Consistency;
 import io.meridian.v1.KeyRange;
 import io.meridian.v1.Order;
@@ -36,6 +37,8 @@ final class Scanner {
     private boolean isPieced;
     /** The key of the last row before the page token, or null. */
     private ByteString lastKey;
+    /** Null unless several pages are read at one moment. */
+    private volatile Hold hold;
 
     Scanner(Rows<?> rows, ScanRequest.Builder scan, Read read) {
         this.rows = rows;
@@ -45,6 +48,27 @@ final class Scanner {
 
     boolean hasMore() {
         return hasMore;
+    }
+
+    /** Makes all pages one moment, at a level at which each page is one. Call {@link #close} at the end. */
+    Scanner iterate() {
+        scan.setIterator(Hold.newIterator());
+        return this;
+    }
+
+    /** The same for a page of the program that needs several answers. */
+    Scanner inPieces() {
+        isPieced = true;
+        read = read.pieced();
+        return iterate();
+    }
+
+    void close() {
+        Hold held = hold;
+        if (held != null) {
+            // The cursor of a snapshot can still be used.
+            held.end(hasMore && !read.needsSnapshot());
+        }
     }
 
     /** Reads a page, and moves the request on to the next one. */
@@ -64,7 +88,7 @@ final class Scanner {
 
     private ScanPage accept(ScanPage page, Part named) {
         ScanReply reply = page.reply();
-        if (!reply.getNextPageToken().isEmpty() && page.rows().size() < scan.getPageRows() && !isPieced) {
+        if (isCutShort(page) && !isPieced) {
             isPieced = true;
             read = read.pieced();
         }
@@ -75,7 +99,34 @@ final class Scanner {
         if (hasMore && !page.rows().isEmpty()) {
             lastKey = page.rows().get(page.rows().size() - 1).key();
         }
+
+        if (hold != null) {
+            hold.advance(scan.getPageToken());
+        } else if (hasMore && scan.getIterator() != 0) {
+            keepMoment(Hold.momentOf(reply));
+        }
         return page;
+    }
+
+    /** Takes the moment from the first page of an iterator. A weak or degraded page has none. */
+    private void keepMoment(long moment) {
+        scan.setMoment(moment);
+        if (moment == 0) {
+            scan.clearIterator();
+        } else {
+            hold = Hold.of(rows.calls(), request());
+        }
+    }
+
+    /** Whether an answer has fewer rows than were asked for, although more follow. */
+    private boolean isCutShort(ScanPage page) {
+        return !page.reply().getNextPageToken().isEmpty() && page.rows().size() < scan.getPageRows();
+    }
+
+    /** Whether a page of the program needs several answers, which are not one moment yet. */
+    private boolean needsIterator(ScanPage page, ReadOptions options) {
+        boolean isFirst = !isPieced && scan.getIterator() == 0 && Hold.momentOf(page.reply()) == 0;
+        return isFirst && isCutShort(page) && needsOneAnswer(options) && options.getAt() == 0;
     }
 
     private ScanRequest request() {
@@ -93,6 +144,9 @@ final class Scanner {
                 routedPages = ROUTED_PAGES_MAX;
                 return send(plan, request);
             }
+            if (needsIterator(page, request.getOptions())) {
+                return inPieces().next(plan);
+            }
 
             accept(page, answer.named());
             if (rest != null) {
@@ -103,7 +157,7 @@ final class Scanner {
     }
 
     /** Whether a node must read all partitions, because only it can make them one moment. */
-    private static boolean needsOneAnswer(ReadOptions options) {
+    static boolean needsOneAnswer(ReadOptions options) {
         return options.getConsistencyValue() <= Consistency.CONSISTENCY_LEASE_VALUE && !options.getSeparateMoments();
     }
 

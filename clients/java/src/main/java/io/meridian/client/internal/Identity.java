@@ -14,7 +14,7 @@ import java.util.concurrent.atomic.AtomicReference;
 /** The cluster that a client belongs to. As an interceptor, it names the cluster in each call. */
 public final class Identity implements ClientInterceptor {
     /** The lowest feature level of a cluster that this library can use. Below it, nodes would ignore parts of requests. */
-    private static final int LEVEL_MIN = 8;
+    private static final int LEVEL_MIN = 9;
 
     private static final Metadata.Key<String> HEADER =
             Metadata.Key.of("meridian-cluster", Metadata.ASCII_STRING_MARSHALLER);
