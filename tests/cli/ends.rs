@@ -45,15 +45,20 @@ fn rows_keep_their_end_in_a_dump_and_those_that_have_ended_do_not_come_back() {
 }
 
 #[test]
-fn a_form_that_cannot_hold_the_end_of_rows_says_so() {
+fn every_dump_keeps_the_end_of_rows_and_a_listing_says_that_it_does_not() {
     let cluster = Cluster::start();
     let dir = tempfile::tempdir().unwrap();
     cluster.ok("kv put session anna --ttl 1h");
     cluster.ok("kv put stays 1");
-    let dump = cluster.run(&["kv", "dump"]);
-    assert_eq!(dump.stdout, b"session\tanna\nstays\t1\n");
-    let stderr = String::from_utf8(dump.stderr).unwrap();
-    assert!(stderr.contains("1 of these rows") && stderr.contains("--format jsonl"), "{stderr}");
+    assert!(cluster.ok("kv dump").starts_with("session\tanna\t\\expires=20"));
+    let copy = dir.path().join("copy").display().to_string();
+    for format in ["tsv", "csv", "json", "etcd", "consul"] {
+        cluster.ok(&format!("kv dump {copy} --format {format}"));
+        cluster.ok("kv del --all");
+        cluster.ok(&format!("kv load {copy}"));
+        let ends = ["session", "stays"].map(|key| cluster.json(&format!("kv get {key}"))["expires_unix_ms"].is_u64());
+        assert_eq!(ends, [true, false], "{format}");
+    }
     assert_eq!(cluster.run(&["kv", "scan", "-o", "plain"]).stderr, b"", "a script reads the rows at once");
     let file = fs::File::create(dir.path().join("rows.tsv")).unwrap();
     let scan = std::process::Command::new(env!("CARGO_BIN_EXE_meridian"))

@@ -33,13 +33,37 @@ fn files_in_common_encodings_load_and_wrong_rows_are_reported() {
     }
     fs::write(at("bad.tsv"), "a\t1\nb\t2\nno tab\nc\t3\n").unwrap();
     let (code, stderr) = load(&cluster, &at("bad.tsv"), "");
-    assert!(code == 1 && stderr.contains("line 3: no tab") && stderr.contains("--from-line 3"), "{stderr}");
-    assert_eq!(cluster.ok("kv dump"), "a\t1\nb\t2\n", "the rows before it are written");
-    assert_eq!(load(&cluster, &at("bad.tsv"), "--from-line 4").0, 0);
-    assert_eq!(cluster.ok("kv count"), "3\n");
+    assert!(code == 1 && stderr.contains("line 3: no tab") && stderr.contains("written: nothing"), "{stderr}");
     fs::write(at("large.tsv"), format!("a\t1\n{}\t2\n", "k".repeat(5_000))).unwrap();
     let (code, stderr) = load(&cluster, &at("large.tsv"), "");
     assert!(code == 2 && stderr.contains("KEY_TOO_LARGE") && stderr.contains("line: 2"), "{stderr}");
+    assert_eq!(cluster.ok("kv count"), "0\n", "a file is checked before its first row is written");
+
+    let piped = cluster.command().args(["kv", "load", "-"]).stdin(fs::File::open(at("bad.tsv")).unwrap()).output();
+    let stderr = String::from_utf8(piped.unwrap().stderr).unwrap();
+    assert!(stderr.contains("written: 2 rows") && stderr.contains("--from-line 3"), "{stderr}");
+    assert_eq!(load(&cluster, &at("bad.tsv"), "--from-line 4").0, 0);
+    assert_eq!(cluster.ok("kv dump"), "a\t1\nb\t2\nc\t3\n");
+}
+
+#[test]
+fn rows_replace_each_other_only_on_request_and_a_dry_run_writes_nothing() {
+    let cluster = Cluster::start();
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("orders.csv");
+    fs::write(&file, "customer,item\nben,fig\nanna,apple\nben,fig\nanna,pear\n").unwrap();
+
+    for options in ["", "--dry-run"] {
+        let (code, stderr) = load(&cluster, &file, options);
+        assert!(code == 1 && stderr.contains("line 5: key \"anna\" has another value in line 3"), "{stderr}");
+    }
+    assert_eq!(cluster.ok(&format!("kv load {} --replace --dry-run", file.display())), "ben\tfig\nanna\tpear\n");
+    assert_eq!(cluster.ok("kv count"), "0\n");
+
+    assert_eq!(load(&cluster, &file, "--replace").0, 0);
+    cluster.ok(&format!("kv dump {}", dir.path().join("dump.tsv").display()));
+    assert_eq!(fs::read_to_string(dir.path().join("dump.tsv")).unwrap(), "anna\tpear\nben\tfig\n");
+    assert_eq!(fs::metadata(dir.path().join("dump.tsv")).unwrap().permissions().mode() & 0o777, 0o600);
 }
 
 #[test]

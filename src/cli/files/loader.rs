@@ -391,7 +391,7 @@ fn first_line(rows: &[Row]) -> u64 {
 
 /// The write of a row. A row that ends by itself gets the time that is left. If that has passed since the row was read,
 /// the row ends at once: a time to live of 0 would make it stay.
-fn item_of(row: &Row, now_ms: u64) -> v1::BatchItem {
+pub(crate) fn item_of(row: &Row, now_ms: u64) -> v1::BatchItem {
     let Row { key, value, expires, .. } = row.clone();
     let ttl_ms = expires.map_or(0, |at_ms| at_ms.saturating_sub(now_ms).max(1));
     let put = v1::PutRequest { key, value, ttl_ms, ..Default::default() };
@@ -404,7 +404,7 @@ fn ahead_ms(now_ms: u64, version: Version) -> i64 {
 }
 
 /// The version that the row has now.
-fn result_of(item: v1::BatchItemReply) -> Result<Version, Error> {
+pub(crate) fn result_of(item: v1::BatchItemReply) -> Result<Version, Error> {
     match item.result {
         Some(v1::batch_item_reply::Result::Write(reply)) => Ok(reply.version),
         Some(v1::batch_item_reply::Result::Error(error)) => Err(error.into()),

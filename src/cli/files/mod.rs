@@ -1,5 +1,7 @@
 //! Reads and writes files of rows, and loads their rows into a cluster.
 
+pub(crate) mod checked_rows;
+mod duplicates;
 pub mod encoding;
 mod key_hash;
 pub(crate) mod loader;

@@ -91,23 +91,14 @@ impl Lines {
 
     /// The rest of the text.
     #[must_use]
-    pub fn into_text(self) -> Box<dyn BufRead + Send> {
+    pub fn into_text(self) -> Box<dyn Read + Send> {
         self.text
     }
 
-    /// Reads the next line into `line`, without its `\n`. Returns false at the end of the text.
+    /// Appends the next line to `line`, without its `\n`. Returns false at the end of the text.
     ///
     /// # Errors
     /// When the file cannot be read, or has a line that is too long.
-    pub fn next(&mut self, line: &mut Vec<u8>) -> io::Result<bool> {
-        line.clear();
-        self.append_next(line)
-    }
-
-    /// The same as [`Self::next`], but appends to `line`.
-    ///
-    /// # Errors
-    /// As [`Self::next`].
     pub fn append_next(&mut self, line: &mut Vec<u8>) -> io::Result<bool> {
         let end = self.end.byte();
         let room = LINE_BYTES_MAX.saturating_sub(line.len() as u64);
@@ -183,8 +174,8 @@ mod tests {
     fn lines(bytes: &[u8]) -> io::Result<(LineEnd, Vec<String>)> {
         let (mut lines, _) = Lines::of(Cursor::new(bytes.to_vec()), None, |_| true, has_tab)?;
         let (mut all, mut line) = (Vec::new(), Vec::new());
-        while lines.next(&mut line)? {
-            all.push(String::from_utf8(line.clone()).unwrap());
+        while lines.append_next(&mut line)? {
+            all.push(String::from_utf8(std::mem::take(&mut line)).unwrap());
         }
         Ok((lines.end(), all))
     }
@@ -229,6 +220,6 @@ mod tests {
     fn a_line_that_does_not_end_is_refused() {
         let endless = io::repeat(b'a');
         let (mut lines, _) = Lines::of(endless, None, |_| false, has_tab).unwrap();
-        assert!(lines.next(&mut Vec::new()).unwrap_err().to_string().contains("longer than"));
+        assert!(lines.append_next(&mut Vec::new()).unwrap_err().to_string().contains("longer than"));
     }
 }

@@ -36,7 +36,7 @@ async fn a_prefix_of_skewed_keys_is_what_grep_finds_at_every_level_and_a_dump_lo
     assert!(found.lines().count() > 2_000);
     fleet.ok(&["keyspace", "create", "ordered", "--split-at", "lib,m,python3-8,r"]);
     fleet.ok(&["keyspace", "create", "hashed", "--layout", "hashed", "--partitions", "8"]);
-    fleet.ok(&["kv", "load", &path("rows.tsv"), "--keyspace", "ordered"]);
+    fleet.ok(&["kv", "load", &path("rows.tsv"), "--format", "tsv", "--keyspace", "ordered"]);
     fleet.ok(&["kv", "dump", &path("rows.jsonl"), "--keyspace", "ordered"]);
     fleet.ok(&["kv", "load", &path("rows.jsonl"), "--keyspace", "hashed"]);
     for keyspace in ["ordered", "hashed"] {

@@ -2,7 +2,8 @@
 //!
 //! Invariants:
 //! * a file has the whole dump or its old content, never a part of the dump; see `output_file`;
-//! * a file has the end of each row that ends by itself. If its form has no place for that, a note counts such rows.
+//! * a file has the expiry or the lease of each row, in every form;
+//! * other users cannot read a file.
 
 use super::{load::signals, scan::RangeArgs};
 use crate::{
@@ -17,7 +18,6 @@ use crate::{
     output::{Output, print_message},
     past::{MomentArgs, PastArgs},
     remote::Remote,
-    row_end::LostEnds,
     text::KeyText,
 };
 use anyhow::Context as _;
@@ -127,7 +127,7 @@ async fn dump_to_file(
     options: &Options,
 ) -> Result<(), Failure> {
     let cannot_write = || format!("cannot write {}", args.file.display());
-    let mut file = OutputFile::open(&args.file).with_context(cannot_write)?;
+    let mut file = OutputFile::open_private(&args.file).with_context(cannot_write)?;
     // Without the mark, Excel garbles other letters than those of ASCII. Other programs dislike it, so it comes only with them.
     let mut may_need_mark = format == RecordFormat::Csv;
     let mut print = |line: &str| {
@@ -193,7 +193,7 @@ async fn dump_rows(
     args.past.apply(read);
     args.moments.apply(read);
     let patience = Patience::of(args.patience, options);
-    let (mut rows, mut lost_ends) = (0, LostEnds::default());
+    let mut rows = 0;
     let is_store = is_etcd_store(&options.keyspace);
     let mut writer = if is_store { RowWriter::of_store(format, keys) } else { RowWriter::new(format, keys) };
     writer.first_line().iter().try_for_each(|line| print(line))?;
@@ -211,13 +211,7 @@ async fn dump_rows(
             writer.line(row).map_err(anyhow::Error::msg)?.iter().try_for_each(|line| print(line))?;
         }
         rows += page.rows.len() as u64;
-        if !writer.has_ends() {
-            lost_ends.add(&page.rows);
-        }
         if page.next_page_token.is_empty() {
-            if let Some(note) = lost_ends.note("--format jsonl") {
-                print_message(&note);
-            }
             writer.last_lines().try_for_each(|line| print(&line))?;
             return Ok(rows);
         }

@@ -1,78 +1,94 @@
-//! Finds the values in a JSON text without holding the whole text, and without changing how its numbers are written.
-//! `serde_json` checks each value afterwards.
+//! Finds the rows in a JSON text without holding the whole text, and without changing how its numbers are written.
+//! `serde_json` reads each value. This module only steps over the brackets and commas around the rows.
 
 use super::shown;
 use crate::files::text_file::LINE_BYTES_MAX;
-use std::io::{self, BufRead};
+use serde::{
+    Deserializer as _,
+    de::{Error as _, IgnoredAny, MapAccess, SeqAccess, Visitor},
+};
+use serde_json::{Deserializer, Value, value::RawValue};
+use std::io::{self, Read};
 
 /// A single object with more fields is a map, also if one of them is named `key`.
 const SINGLE_ROW_FIELDS_MAX: usize = 100;
+/// Fewest bytes that are read at once.
+const READ_BYTES_MIN: usize = 64 << 10;
 
 /// Reads JSON value by value.
 #[derive(Debug)]
 pub(super) struct Scanner<R> {
     text: R,
+    buffer: Vec<u8>,
+    /// The bytes of the buffer that were taken.
+    taken: usize,
     /// The byte with which lines end.
     line_end: u8,
     /// The line of the next byte.
     pub(super) line: u64,
 }
 
-impl<R: BufRead> Scanner<R> {
+impl<R: Read> Scanner<R> {
     pub(super) const fn new(text: R, line_end: u8) -> Self {
-        Self { text, line_end, line: 1 }
+        Self { text, buffer: Vec::new(), taken: 0, line_end, line: 1 }
+    }
+
+    /// Doubles the bytes at hand, so that a long value is parsed only a few times. Returns false at the end of the text.
+    fn read_more(&mut self) -> io::Result<bool> {
+        self.buffer.drain(..std::mem::take(&mut self.taken));
+        let wanted = self.buffer.len().max(READ_BYTES_MIN) as u64;
+        Ok((&mut self.text).take(wanted).read_to_end(&mut self.buffer)? > 0)
+    }
+
+    fn take(&mut self, count: usize) -> &[u8] {
+        let bytes = &self.buffer[self.taken..self.taken + count];
+        self.taken += count;
+        self.line += memchr::memchr_iter(self.line_end, bytes).count() as u64;
+        bytes
     }
 
     /// The next byte that is no white space.
     fn peek(&mut self) -> io::Result<Option<u8>> {
-        while let Some(&byte) = self.text.fill_buf()?.first() {
-            if !byte.is_ascii_whitespace() {
-                return Ok(Some(byte));
+        loop {
+            let rest = &self.buffer[self.taken..];
+            self.take(rest.len() - rest.trim_ascii_start().len());
+            if self.taken < self.buffer.len() || !self.read_more()? {
+                return Ok(self.buffer.get(self.taken).copied());
             }
-            self.line += u64::from(byte == self.line_end);
-            self.text.consume(1);
         }
-        Ok(None)
     }
 
     /// Takes this byte if it comes next.
     fn takes(&mut self, byte: u8) -> io::Result<bool> {
         let is_next = self.peek()? == Some(byte);
-        self.text.consume(is_next.into());
+        self.taken += usize::from(is_next);
         Ok(is_next)
     }
 
     /// The text of the next value.
     fn value(&mut self) -> io::Result<Vec<u8>> {
-        let (mut value, mut depth, mut is_text, mut is_escaped) = (Vec::new(), 0_usize, false, false);
         self.peek()?;
         loop {
-            let bytes = self.text.fill_buf()?;
-            let end = bytes.iter().enumerate().find_map(|(at, byte)| {
-                match (is_text, byte) {
-                    (true, _) if is_escaped => is_escaped = false,
-                    (true, b'\\') => is_escaped = true,
-                    (_, b'"') => is_text = !is_text,
-                    (true, _) => {}
-                    (false, b'{' | b'[') => depth += 1,
-                    (false, b'}' | b']') if depth > 0 => depth -= 1,
-                    (false, b'}' | b']' | b',' | b':') if depth == 0 => return Some(at),
-                    _ => return None,
-                }
-                (depth == 0 && !is_text).then_some(at + 1)
-            });
-            let (taken, is_last) = (end.unwrap_or(bytes.len()), end.is_some() || bytes.is_empty());
-            value.extend_from_slice(&bytes[..taken]);
-            self.line += memchr::memchr_iter(self.line_end, &bytes[..taken]).count() as u64;
-            self.text.consume(taken);
-            if value.len() as u64 > LINE_BYTES_MAX {
-                return Err(io::Error::other(format!("{} is longer than {LINE_BYTES_MAX} bytes", shown(&value))));
-            } else if is_last && (is_text || depth > 0) {
-                return Err(io::Error::other(format!("the file ends within {}", shown(&value))));
-            } else if is_last {
-                value.truncate(value.trim_ascii_end().len());
-                return Ok(value);
+            let rest = &self.buffer[self.taken..];
+            let length = value_length(rest);
+            if *length.as_ref().unwrap_or(&0) as u64 > LINE_BYTES_MAX {
+                return Err(too_long(rest));
             }
+
+            // The buffer may end within a number, which is then too short or invalid.
+            let is_whole = length.as_ref().is_ok_and(|length| *length < rest.len());
+            let is_full = rest.len() as u64 > LINE_BYTES_MAX;
+            if !is_whole && !is_full && self.read_more()? {
+                continue;
+            }
+
+            let rest = &self.buffer[self.taken..];
+            return match length {
+                Ok(length) => Ok(self.take(length).to_vec()),
+                Err(error) if !error.is_eof() => Err(io::Error::other(about_json(&error, rest))),
+                Err(_) if is_full => Err(too_long(rest)),
+                Err(_) => Err(io::Error::other(format!("the file ends within {}", shown(rest)))),
+            };
         }
     }
 
@@ -95,32 +111,63 @@ impl<R: BufRead> Scanner<R> {
     }
 }
 
-/// The fields of a valid object, in their order. It must not have more than `most`.
-pub(super) fn fields(object: &[u8], most: usize) -> io::Result<Vec<(String, Vec<u8>)>> {
-    let (mut scanner, mut fields) = (Scanner::new(object, b'\n'), Vec::new());
-    if !scanner.takes(b'{')? {
-        return Err(io::Error::other(format!("{} is no object, so it has no key and value", shown(object))));
-    }
-    while scanner.has_more(b'}')? {
-        if fields.len() == most {
-            return Err(io::Error::other(format!("{} has more than {most} fields", shown(object))));
-        }
-        fields.push((scanner.name()?, scanner.value()?));
-    }
-    Ok(fields)
+fn too_long(text: &[u8]) -> io::Error {
+    io::Error::other(format!("{} is longer than {LINE_BYTES_MAX} bytes", shown(text)))
 }
 
-/// The items of a valid array. It must not have more than `most`.
-pub(super) fn items(array: &[u8], most: usize) -> io::Result<Vec<Vec<u8>>> {
-    let (mut scanner, mut items) = (Scanner::new(array, b'\n'), Vec::new());
-    scanner.takes(b'[')?;
-    while scanner.has_more(b']')? {
-        if items.len() == most {
-            return Err(io::Error::other(format!("{} has more than {most} items", shown(array))));
-        }
-        items.push(scanner.value()?);
+/// The length of the value with which a text begins.
+fn value_length(text: &[u8]) -> serde_json::Result<usize> {
+    let mut values = Deserializer::from_slice(text).into_iter::<IgnoredAny>();
+    values.next().unwrap_or_else(|| serde_json::from_slice(text))?;
+    Ok(values.byte_offset())
+}
+
+/// The cause of an error, without its place within `text`.
+pub(super) fn about_json(error: &serde_json::Error, text: &[u8]) -> String {
+    let error = error.to_string();
+    format!("{} in {}", error.split(" at line ").next().unwrap_or_default(), shown(text))
+}
+
+/// The fields of an object in their order, each with the text of its value. The items of an array are named by their
+/// numbers. There must not be more than `most`.
+pub(super) fn fields(text: &[u8], most: usize) -> serde_json::Result<Vec<(String, &[u8])>> {
+    let mut json = Deserializer::from_slice(text);
+    let fields = json.deserialize_any(FieldVisitor { most })?;
+    json.end().map(|()| fields)
+}
+
+struct FieldVisitor {
+    most: usize,
+}
+
+impl<'a> Visitor<'a> for FieldVisitor {
+    type Value = Vec<(String, &'a [u8])>;
+
+    fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("an object with a key and a value")
     }
-    Ok(items)
+
+    fn visit_map<A: MapAccess<'a>>(self, mut map: A) -> Result<Self::Value, A::Error> {
+        let mut fields = Vec::new();
+        while let Some((name, value)) = map.next_entry::<String, &RawValue>()? {
+            if fields.len() == self.most {
+                return Err(A::Error::custom(format!("more than {} fields", self.most)));
+            }
+            fields.push((name, value.get().as_bytes()));
+        }
+        Ok(fields)
+    }
+
+    fn visit_seq<A: SeqAccess<'a>>(self, mut items: A) -> Result<Self::Value, A::Error> {
+        let mut fields = Vec::new();
+        while let Some(item) = items.next_element::<&RawValue>()? {
+            if fields.len() == self.most {
+                return Err(A::Error::custom(format!("more than {} items", self.most)));
+            }
+            fields.push(((fields.len() + 1).to_string(), item.get().as_bytes()));
+        }
+        Ok(fields)
+    }
 }
 
 /// A valid value in one spelling: without white space, and with only the escapes that it needs. A string with half a
@@ -133,25 +180,13 @@ pub(super) fn compact(mut value: &[u8]) -> Vec<u8> {
         if rest.is_empty() {
             return compact;
         }
-        let (string, rest) = rest.split_at(string_length(rest));
+        let (string, rest) = rest.split_at(value_length(rest).unwrap_or(rest.len()));
         match serde_json::from_slice::<String>(string) {
-            Ok(text) => compact.extend(serde_json::Value::from(text).to_string().bytes()),
+            Ok(text) => compact.extend(Value::from(text).to_string().bytes()),
             Err(_) => compact.extend_from_slice(string),
         }
         value = rest;
     }
-}
-
-/// The length of the string with which a text begins, with its quotes.
-fn string_length(text: &[u8]) -> usize {
-    let mut at = 1;
-    while let Some(next) = text.get(at..).and_then(|rest| memchr::memchr2(b'"', b'\\', rest)) {
-        if text[at + next] == b'"' {
-            return at + next + 1;
-        }
-        at += next + 2;
-    }
-    text.len()
 }
 
 /// Whether the beginning of a text shows its [`Shape`] and its first row. True for a text that is no JSON.
@@ -183,15 +218,16 @@ impl Shape {
             return Self::Array;
         }
         let first = (!is_array && scanner.takes(b'{').unwrap_or(false)).then(|| scanner.name());
-        let mut whole = Scanner::new(head, b'\n');
-        let is_followed = whole.value().is_ok() && matches!(whole.peek(), Ok(Some(_)));
-        let fields = |object: &[u8]| fields(object, SINGLE_ROW_FIELDS_MAX).unwrap_or_default();
-        let is_header = |value: &[u8]| fields(value).iter().any(|(name, _)| name == "revision");
-        let own = fields(head);
+        let (whole, later) = head.split_at(value_length(head).unwrap_or(0));
+        let is_followed = !whole.is_empty() && !later.trim_ascii().is_empty();
+        let fields = |object| fields(object, SINGLE_ROW_FIELDS_MAX).unwrap_or_default();
+        let is_header =
+            |value: Vec<u8>| serde_json::from_slice(&value).is_ok_and(|it: Value| it["revision"] != Value::Null);
+        let own = fields(whole);
         let has = |wanted: &str| own.iter().any(|(name, _)| name == wanted);
         let has_kvs = own.iter().any(|(name, value)| name == "kvs" && value.starts_with(b"["));
         match first {
-            Some(Ok(name)) if name == "header" && scanner.value().is_ok_and(|value| is_header(&value)) => Self::Etcd,
+            Some(Ok(name)) if name == "header" && scanner.value().is_ok_and(is_header) => Self::Etcd,
             Some(Ok(_)) if has_kvs && has("header") => Self::Etcd,
             Some(Ok(name)) if is_followed || is_row(&name) || has("key") => Self::Stream,
             Some(_) => Self::Map,
@@ -220,7 +256,7 @@ pub(super) struct Document<R> {
     pub(super) line: u64,
 }
 
-impl<R: BufRead> Document<R> {
+impl<R: Read> Document<R> {
     pub(super) const fn new(scanner: Scanner<R>, shape: Shape) -> Self {
         Self { scanner, shape, is_in_object: false, is_in_array: false, line: 1 }
     }
@@ -250,17 +286,15 @@ impl<R: BufRead> Document<R> {
                 self.is_in_object = true;
             } else {
                 self.line = self.scanner.line;
-                return Err(io::Error::other(format!("{} follows the end of the JSON", shown(&self.scanner.value()?))));
+                let rest = shown(&self.scanner.buffer[self.scanner.taken..]);
+                return Err(io::Error::other(format!("{rest} follows the end of the JSON")));
             }
         }
     }
 
     fn row(&mut self) -> io::Result<Found> {
         self.line = self.scanner.line;
-        let (next, row) = (self.scanner.peek()?, self.scanner.value()?);
-        // Nothing was taken, so the next call would find the same.
-        let stray = next.filter(|_| row.is_empty());
-        stray.map_or(Ok(Found::Row(row)), |byte| Err(io::Error::other(format!("a stray `{}`", char::from(byte)))))
+        self.scanner.value().map(Found::Row)
     }
 
     /// Reads a field, unless it opens the rows of etcd.

@@ -4,8 +4,9 @@
 //! |---|---|
 //! | `start` | chooses the form of a file |
 //! | `reader` | returns its rows with their lines |
-//! | `head` | finds the separator, the titles and the header of a table in its first lines |
-//! | `fields` | divides a line at its separators, with regard to quotes |
+//! | `head` | finds the separator, the comments and the titles of a table in its first lines |
+//! | `evidence` | decides whether the first line of a table is a header |
+//! | `split` | divides a line into its cells |
 //! | `tsv`, `table`, `objects` | turn a line with escapes, the cells of a table, or a JSON value into a row |
 //! | `document` | finds the values in JSON that is not divided into lines |
 //! | `warning` | says which rows may be mistakes |
@@ -15,16 +16,15 @@
 //! Invariants:
 //! * [`RowReader`] reads every file of [`RowWriter`] byte for byte, with the ends of rows if the form has them (property test);
 //! * the form of a file depends only on its beginning and the options, not on `--from-line`. So a load can be continued;
-//! * nothing is guessed silently: a line or a field that is left out, a text that is changed, and a row that may be a mistake
-//!   have a note.
+//! * a guess that may drop or change data is an error, which names the option that decides.
 
 mod cell;
-mod comments;
 mod document;
-mod fields;
+mod evidence;
 mod head;
 mod objects;
 mod reader;
+mod split;
 mod start;
 mod table;
 #[cfg(test)]
@@ -79,22 +79,18 @@ impl RecordFormat {
             _ => None,
         }
     }
-
-    /// Whether a dump in this form says when rows end.
-    #[must_use]
-    pub const fn has_ends(self) -> bool {
-        matches!(self, Self::Jsonl | Self::Csv | Self::Json)
-    }
 }
 
 /// What the user says about a file.
 #[derive(Clone, Debug, Default)]
 pub struct ReadOptions {
-    /// `None`: the content decides.
+    /// The form that the user has named. It also allows the escapes of that form.
     pub format: Option<RecordFormat>,
+    /// The form that the name of the file suggests. Without both, the content decides.
+    pub by_extension: Option<RecordFormat>,
     /// The encoding of a file without a byte-order mark. `None`: UTF-8.
     pub encoding: Option<&'static Encoding>,
-    /// TSV: a backslash is no escape.
+    /// Backslashes and quotes in TSV, and `b64:` in JSON, are text.
     pub raw: bool,
     /// TSV: fields may be in quotes.
     pub quoted: bool,
@@ -110,6 +106,12 @@ pub struct ReadOptions {
     pub from_line: u64,
 }
 
+impl ReadOptions {
+    const fn chooses_columns(&self) -> bool {
+        self.key_column.is_some() || self.value_column.is_some()
+    }
+}
+
 /// A row that was read.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Parsed {
@@ -120,7 +122,7 @@ pub struct Parsed {
     /// When the row ends by itself.
     pub end: RowEnd,
     /// Why the row may be a mistake.
-    warnings: Vec<RowWarning>,
+    warning: Option<RowWarning>,
 }
 
 /// The result of reading some lines.
@@ -146,6 +148,12 @@ fn shown(text: &[u8]) -> String {
     let text = String::from_utf8_lossy(&text[..text.len().min(4 * SHOWN_CHARS_MAX)]);
     let short: String = text.chars().take(SHOWN_CHARS_MAX).collect();
     format!("`{}{}`", visible(&short), if short.len() < text.len() { "…" } else { "" })
+}
+
+/// The error about a column or a field beside `key` and `value`.
+fn would_be_lost(what: &str, name: &str) -> String {
+    let advice = "add --value-column '*' to store the whole row, or --value-column value to leave it out";
+    format!("the {what} {} would be lost; {advice}", shown(name.as_bytes()))
 }
 
 /// The place of a name. Letter case and outer spaces count only if they tell two names apart.

@@ -2,27 +2,30 @@
 
 use super::{
     Parsed, ReadOptions, RecordFormat, WHOLE_ROW,
-    document::{Shape, compact, fields, items},
+    document::{Found, Shape, about_json, compact, fields},
     not_among, place_of, shown,
     warning::RowWarning,
+    would_be_lost,
 };
 use crate::{
     row_end::{self, RowEnd},
-    text::{BASE64_PREFIX, JSON_EXACT_MAX, KeyText, from_json},
+    text::{BASE64_PREFIX, JSON_EXACT_MAX, KeyText, from_json, to_json},
 };
 use base64::{Engine as _, engine::general_purpose::STANDARD as BASE64};
 use bytes::Bytes;
-use serde::{Deserialize, de::IgnoredAny};
+use serde::Deserialize;
 use serde_json::Value;
+use std::borrow::Cow;
 
 /// Fields that say what a row is, and those that `kv scan` and `kv get` also print.
 const FIELDS: [&str; 9] =
     ["key", "value", "key_exact", "expires", "expires_unix_ms", "lease", "version", "found", "read"];
 /// Fields that become the key if none is named, before the first one does.
 const KEYS: [&str; 3] = ["key", "id", "_id"];
-/// The fields of a key in exports of etcd and of Consul. A note names any other field.
-const OF_ETCD: [&str; 6] = ["key", "value", "create_revision", "mod_revision", "version", "lease"];
-const OF_CONSUL: [&str; 7] = ["key", "value", "flags", "session", "LockIndex", "CreateIndex", "ModifyIndex"];
+/// The fields of a key in exports of etcd and of Consul, and the two with which `kv dump` says when a row ends.
+const OF_ETCD: [&str; 7] = ["key", "value", "create_revision", "mod_revision", "version", "lease", "expires"];
+const OF_CONSUL: [&str; 9] =
+    ["key", "value", "flags", "session", "LockIndex", "CreateIndex", "ModifyIndex", "lease", "expires"];
 /// MongoDB exports a key as an object with one of these fields.
 const KEYS_OF_MONGODB: [&str; 4] = ["$oid", "$uuid", "$numberInt", "$numberLong"];
 /// Most fields of an object, or items of a list, that is a row. Values within it may have any number.
@@ -30,9 +33,19 @@ const FIELDS_MAX: usize = 65_536;
 /// Digits of the version of a row.
 const VERSION_DIGITS: usize = 19;
 
+/// How the values of a JSON file become rows.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(super) struct Objects {
+    form: ObjectForm,
+    /// Whether `b64:` is text outside of the fields `key` and `value`. `None`: its author may not know what it means.
+    is_raw: Option<bool>,
+    /// Whether the user has named the format. Then the fields of an export that Meridian lacks may be left out.
+    is_named: bool,
+}
+
 /// What the objects of a file are.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) enum Objects {
+enum ObjectForm {
     /// `{"key":…,"value":…}` or `[key, value]`.
     Rows,
     /// The same in base64, as etcd or Consul writes it.
@@ -42,24 +55,29 @@ pub(super) enum Objects {
 }
 
 /// The fields of an object, each with the text of its value.
-struct Fields {
+struct Fields<'a> {
     names: Vec<String>,
-    values: Vec<Vec<u8>>,
+    values: Vec<&'a [u8]>,
 }
 
-impl Fields {
-    fn of(text: &[u8]) -> Result<Self, String> {
-        check(text)?;
-        let fields = match text.trim_ascii_start() {
-            [b'[', ..] => items(text, FIELDS_MAX).map(|items| (1..).map(|at: u64| at.to_string()).zip(items).collect()),
-            _ => fields(text, FIELDS_MAX),
+impl<'a> Fields<'a> {
+    fn of(text: &'a [u8]) -> Result<Self, String> {
+        let hint = match text.trim_ascii() {
+            [b'{', .., b','] => "; there must be no comma after the object",
+            [b'/', b'/' | b'*', ..] | [b'#', ..] | [b'`', b'`', b'`', ..] => {
+                "; remove the line, because it is not a row"
+            }
+            [b'{', .., b'}'] => "",
+            [b'{', ..] => "; each object must be whole on its line: jq -c . FILE",
+            _ => "",
         };
-        let (names, values) = fields.map_err(|error| error.to_string())?.into_iter().unzip();
+        let fields = fields(text, FIELDS_MAX).map_err(|error| about_json(&error, text) + hint)?;
+        let (names, values) = fields.into_iter().unzip();
         Ok(Self { names, values })
     }
 
     fn get(&self, name: &str) -> Option<&[u8]> {
-        place_of(&self.names, name).map(|at| &*self.values[at])
+        place_of(&self.names, name).map(|at| self.values[at])
     }
 
     fn need(&self, name: &str) -> Result<&[u8], String> {
@@ -84,20 +102,21 @@ impl Fields {
     }
 }
 
-impl Objects {
-    /// Decides by the first values of a file.
-    pub(super) fn of(sample: &[Vec<u8>], shape: Shape, options: &ReadOptions) -> Self {
-        let mut sample = sample.iter().filter_map(|text| Fields::of(text).ok());
+impl ObjectForm {
+    fn of(sample: &[Found], shape: Shape, options: &ReadOptions) -> Self {
+        let mut sample = sample.iter().filter_map(|found| match found {
+            Found::Row(text) => Fields::of(text).ok(),
+            Found::Field(..) => None,
+        });
         let first = sample.next();
         let names = first.as_ref().map_or(&[][..], |first| &first.names);
         let is_exported_with = |number| first.as_ref().is_some_and(|first| first.is_exported_with(number));
         let has = |name: &str| place_of(names, name).is_some();
         let is_consul = shape == Shape::Array && has("value") && is_exported_with("flags");
         let is_etcd = shape == Shape::Etcd || is_exported_with("mod_revision");
-        let is_chosen = options.key_column.is_some() || options.value_column.is_some();
         match options.format {
             Some(RecordFormat::Etcd | RecordFormat::Consul) => return Self::Encoded,
-            _ if is_chosen => {}
+            _ if options.chooses_columns() && !names.is_empty() || options.key_column.is_some() => {}
             _ if is_consul || is_etcd => return Self::Encoded,
             _ if has("key") && (has("value") || names.iter().all(|name| is_known(name))) => return Self::Rows,
             _ if names.len() < 2 || names == ["1", "2"] => return Self::Rows,
@@ -108,23 +127,29 @@ impl Objects {
         let first =
             usual.into_iter().find(|name| value.as_ref().is_none_or(|value| place_of(&[name], value).is_none()));
         let key = options.key_column.as_ref().or(first).cloned().unwrap_or_default();
-        let is_pair = |one: Fields| one.names.len() == 2 && names.iter().all(|name| one.get(name).is_some());
+        let is_pair = |one: Fields<'_>| one.names.len() == 2 && names.iter().all(|name| one.get(name).is_some());
         let other =
             place_of(names, &key).filter(|_| names.len() == 2 && sample.all(is_pair)).map(|at| names[1 - at].clone());
         let is_chosen = options.value_column.is_some();
         Self::Table { key, value: if is_chosen { value } else { other }, is_chosen }
     }
+}
+
+impl Objects {
+    /// Decides by the first values of a file.
+    pub(super) fn of(sample: &[Found], shape: Shape, options: &ReadOptions) -> Self {
+        let is_named = options.format.is_some();
+        let names_own = options.value_column.as_deref() == Some("value");
+        let is_raw = (options.raw || is_named || names_own).then_some(options.raw);
+        Self { form: ObjectForm::of(sample, shape, options), is_raw, is_named }
+    }
 
     /// Says which fields are used, unless their names say so.
     pub(super) fn roles(&self) -> Option<String> {
-        let (key, value) = match self {
-            Self::Rows => return None,
-            Self::Encoded => {
-                let note = "this is taken for an export of etcd or Consul, and decoded from base64; if it has plain text, \
-                            add --value-column value";
-                return Some(note.to_owned());
-            }
-            Self::Table { key, value, .. } => (key, value),
+        let (key, value) = match &self.form {
+            ObjectForm::Rows => return None,
+            ObjectForm::Encoded => return Some("this export of etcd or Consul is decoded from base64".to_owned()),
+            ObjectForm::Table { key, value, .. } => (key, value),
         };
         let value = value
             .as_ref()
@@ -133,31 +158,62 @@ impl Objects {
     }
 
     pub(super) fn parse(&self, keys: KeyText, text: &[u8]) -> Result<Parsed, String> {
-        match self {
-            Self::Rows => plain(keys, text).map_or_else(|| row(keys, text), Ok),
-            Self::Encoded => encoded(keys, &Fields::of(text)?),
-            Self::Table { key, value, is_chosen } => {
+        match &self.form {
+            ObjectForm::Rows => plain(keys, text).map_or_else(|| row(keys, text), Ok),
+            ObjectForm::Encoded => encoded(keys, &Fields::of(text)?, self.is_named),
+            ObjectForm::Table { key, value, is_chosen } => {
                 let fields = Fields::of(text)?;
                 let key = fields.need(key)?;
                 if value.is_some() && !is_chosen && fields.names.len() > 2 {
-                    return Err(
-                        "this object has more fields than the first ones; load all again with --value-column '*'"
-                            .to_owned(),
-                    );
+                    return Err("this object has more fields than the first ones; add --value-column '*'".to_owned());
                 }
                 let value = value.as_ref().map_or(Ok(text), |name| fields.need(name))?;
-                foreign(keys, key, value)
+                self.foreign(keys, key, value)
             }
+        }
+    }
+
+    /// Reads a field of an object that maps keys to values.
+    pub(super) fn parse_field(&self, keys: KeyText, name: &str, value: &[u8]) -> Result<Parsed, String> {
+        self.foreign(keys, Value::from(name).to_string().as_bytes(), value)
+    }
+
+    /// A row of a file in a form that `kv dump` does not write.
+    fn foreign(&self, keys: KeyText, key: &[u8], value: &[u8]) -> Result<Parsed, String> {
+        let [key, value] = [key, value].map(|text| self.protected(text));
+        Ok(Parsed { value: value_of(&value?)?, ..with_key(keys, &key?, &Value::Null)? })
+    }
+
+    /// A string with `b64:` as `kv dump` would write it.
+    fn protected<'a>(&self, text: &'a [u8]) -> Result<Cow<'a, [u8]>, String> {
+        let has_prefix = text.strip_prefix(b"\"").is_some_and(|text| text.starts_with(BASE64_PREFIX.as_bytes()));
+        match self.is_raw {
+            Some(true) if has_prefix => {
+                let string: String = serde_json::from_slice(text).map_err(|error| cause_of(&error, text))?;
+                Ok(Value::from(to_json(string.as_bytes())).to_string().into_bytes().into())
+            }
+            None if has_prefix => {
+                Err(format!("{} may be base64; add --format json to decode it, or --raw if it is text", shown(text)))
+            }
+            _ => Ok(text.into()),
         }
     }
 }
 
-/// Reads a field of an object that maps keys to values.
-pub(super) fn of_field(keys: KeyText, name: &str, value: &[u8]) -> Result<Parsed, String> {
-    check(value)?;
-    let mut parsed = foreign(keys, Value::from(name).to_string().as_bytes(), value)?;
-    parsed.warnings.extend(parsed.value.starts_with(b"[{").then_some(RowWarning::ListAsValue));
-    Ok(parsed)
+/// Refuses an object such as `{"total":2,"items":[{…},{…}]}`, whose rows may be its fields or the items of its only list.
+pub(super) fn check_map(sample: &[Found]) -> Result<(), String> {
+    let is_list = |value: &[u8]| value.strip_prefix(b"[").is_some_and(|items| is_nested(items.trim_ascii_start()));
+    let mut lists = sample.iter().filter_map(|found| match found {
+        Found::Field(name, value) if is_list(value) => Some(name),
+        _ => None,
+    });
+
+    let (Some(name), None) = (lists.next(), lists.next()) else { return Ok(()) };
+    Err(format!(
+        "the list in field {} may be one value, or have the rows; add --raw, or load only the list: \
+         jq .FIELD FILE | meridian kv load -",
+        shown(name.as_bytes())
+    ))
 }
 
 /// The note about a field beside the rows in an answer of etcd.
@@ -169,15 +225,6 @@ pub(super) fn about_field_of_etcd(name: &str, value: &[u8]) -> Option<String> {
             Some(format!("this is taken for an export of etcd, so its field {} is not loaded", shown(name.as_bytes())))
         }
     }
-}
-
-/// A row of a file in a form that `kv dump` does not write. Its author may not know what `b64:` means.
-fn foreign(keys: KeyText, key: &[u8], value: &[u8]) -> Result<Parsed, String> {
-    let mut parsed = Parsed { value: value_of(value)?, ..with_key(keys, key, &Value::Null)? };
-    let is_encoded =
-        |text: &[u8]| text.strip_prefix(b"\"").is_some_and(|text| text.starts_with(BASE64_PREFIX.as_bytes()));
-    parsed.warnings.extend((is_encoded(key) || is_encoded(value)).then_some(RowWarning::Base64));
-    Ok(parsed)
 }
 
 fn is_nested(text: &[u8]) -> bool {
@@ -193,7 +240,7 @@ fn is_version(text: &str) -> bool {
 }
 
 /// Whether a field with a known name has what `kv scan` or `kv get` prints there, or is loaded.
-fn is_own(name: &str, fields: &Fields) -> bool {
+fn is_own(name: &str, fields: &Fields<'_>) -> bool {
     match place_of(&FIELDS, name).map(|at| FIELDS[at]) {
         Some("version") => fields.value(name).as_str().is_some_and(is_version),
         Some("found" | "read") => fields.get("found") == Some(b"true") && fields.get("read").is_some_and(is_nested),
@@ -251,17 +298,20 @@ fn row(keys: KeyText, text: &[u8]) -> Result<Parsed, String> {
     parsed.end = RowEnd::of_json(&expires, &unix_ms, &lease).map_err(of_key)?;
     for (name, content) in fields.names.iter().zip(&fields.values).filter(|(name, _)| !is_own(name, &fields)) {
         // Redis says with -1 that a row stays.
-        if !row_end::seems_to_be_end(name) {
-            parsed.warnings.push(RowWarning::OtherField(name.clone()));
-        } else if content != b"null" && content != b"-1" {
-            return Err(of_key(row_end::advice_about(name)));
+        match (row_end::seems_to_be_end(name), *content) {
+            (_, b"null") | (true, b"-1") => {}
+            (true, _) => return Err(of_key(row_end::advice_about(name))),
+            (false, _) if text.starts_with(b"[") => {
+                return Err(of_key("the list has more than two items; add --value-column '*' or 2".to_owned()));
+            }
+            (false, _) => return Err(of_key(would_be_lost("field", name))),
         }
     }
     Ok(parsed)
 }
 
 /// Reads a row of etcd or Consul. Both leave out an empty value. Only Consul's keys are plain text.
-fn encoded(keys: KeyText, fields: &Fields) -> Result<Parsed, String> {
+fn encoded(keys: KeyText, fields: &Fields<'_>, is_named: bool) -> Result<Parsed, String> {
     let wrong = |name: &str, what: &str| {
         format!(
             "the field `{name}` is no {what}; if the file is not an export of etcd or Consul, add --value-column value"
@@ -277,14 +327,20 @@ fn encoded(keys: KeyText, fields: &Fields) -> Result<Parsed, String> {
     let key = if is_consul { text("key")?.into_bytes() } else { decoded("key")? };
     let key = keys.parse(&key).map_err(|error| error.to_string())?;
     let is_leased = !text("session")?.is_empty() || fields.get("lease").is_some_and(|lease| !is_zero(lease));
-    let end = if is_leased { RowEnd::WithLease(1) } else { RowEnd::Never };
+    let lease = if is_leased { fields.value("lease").as_u64().unwrap_or(1).max(1) } else { 0 };
+    let end = RowEnd::of_json(&fields.value("expires"), &Value::Null, &lease.into())?;
+
     let known = if is_consul { &OF_CONSUL[..] } else { &OF_ETCD };
     let is_lost = |name: &&String| match place_of(known, name).map(|at| known[at]) {
         Some("flags") => !fields.get(name).is_some_and(is_zero),
         known => known.is_none(),
     };
-    let warnings = fields.names.iter().filter(is_lost).cloned().map(RowWarning::OtherField).collect();
-    Ok(Parsed { key, value: decoded("value")?.into(), end, warnings })
+    if let Some(name) = fields.names.iter().find(is_lost).filter(|_| !is_named && !is_leased) {
+        let format = if is_consul { "consul" } else { "etcd" };
+        let advice = format!("add --format {format} to leave it out, or --value-column '*' to store the whole object");
+        return Err(format!("the field {} would be lost; {advice}", shown(name.as_bytes())));
+    }
+    Ok(Parsed { key, value: decoded("value")?.into(), end, warning: None })
 }
 
 fn is_zero(text: &[u8]) -> bool {
@@ -307,8 +363,8 @@ fn with_key(keys: KeyText, text: &[u8], exact: &Value) -> Result<Parsed, String>
         key => key.map_err(|error| format!("key {}: {}", shown(text), cause_of(&error, text)))?,
     };
     let (stored, is_exact) = keys.parse_json(&key, exact).map_err(|error| error.to_string())?;
-    let warnings = RowWarning::of_json_number(&key).filter(|_| !is_exact).into_iter().collect();
-    Ok(Parsed { key: stored, warnings, ..Parsed::default() })
+    let warning = RowWarning::of_json_number(&key).filter(|_| !is_exact);
+    Ok(Parsed { key: stored, warning, ..Parsed::default() })
 }
 
 /// Why a value that is valid JSON cannot be decoded.
@@ -326,18 +382,4 @@ fn value_of(text: &[u8]) -> Result<Bytes, String> {
     let text: String =
         serde_json::from_slice(text).map_err(|error| format!("its value: {}", cause_of(&error, text)))?;
     from_json(&text).map_err(|error| format!("its value: {error}"))
-}
-
-/// Checks that a text is JSON.
-fn check(text: &[u8]) -> Result<(), String> {
-    let Err(error) = serde_json::from_slice::<IgnoredAny>(text) else { return Ok(()) };
-    let hint = match text.trim_ascii() {
-        [b'{', .., b','] => "; there must be no comma after the object",
-        [b'/', b'/' | b'*', ..] | [b'#', ..] | [b'`', b'`', b'`', ..] => "; remove the line, because it is not a row",
-        [b'{', .., b'}'] => "",
-        [b'{', ..] => "; each object must be whole on its line: jq -c . FILE",
-        _ => "",
-    };
-    let error = error.to_string();
-    Err(format!("{} in {}{hint}", error.split(" at line ").next().unwrap_or_default(), shown(text)))
 }

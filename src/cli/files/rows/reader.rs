@@ -2,11 +2,10 @@
 
 use super::{
     LineError, Parsed, ReadOptions, RecordFormat, Step,
-    comments::Comments,
     document::{Found, Shape},
-    fields::Dialect,
     objects, shown,
-    start::{LineForm, Source, Start, format_of, is_enough},
+    split::{Dialect, without_return},
+    start::{LineForm, Source, Start, is_enough},
     warning::RowWarnings,
 };
 use crate::{
@@ -16,7 +15,7 @@ use crate::{
     },
     text::KeyText,
 };
-use std::io::{self, Read};
+use std::io::Read;
 
 /// Most lines at the beginning of a file that are looked at.
 const FIRST_LINES_MAX: usize = 1 << 20;
@@ -28,6 +27,10 @@ pub struct RowReader {
     keys: KeyText,
     /// The first line that can have a row.
     from_line: u64,
+    /// The dialect of a table that began with comments, and so may have more.
+    commented: Option<Dialect>,
+    is_raw: bool,
+    has_repeated_header: bool,
     next_line: u64,
     text: Vec<u8>,
     warnings: RowWarnings,
@@ -40,31 +43,18 @@ impl std::fmt::Debug for RowReader {
     }
 }
 
-/// Whether a line of CSV is really several lines. They would all be taken for the header.
-fn has_inner_return(line: &[u8]) -> bool {
-    crate::files::text_file::unquoted_ends(line.trim_ascii_end()).any(|at| line[at] == b'\r')
-}
-
-/// Checks the encoding of a line before any row is written. A wrong one refuses the whole file.
-fn check_line(encoding: FileEncoding, line: u64, text: &[u8]) -> Result<(), LineError> {
-    encoding.check(text).map_err(|why| LineError {
-        line: 0,
-        message: format!("line {line}, {}, {why}\n  written: nothing", shown(text)),
-    })
-}
-
 impl RowReader {
     /// Reads the beginning of a file, and chooses its form.
     ///
     /// # Errors
-    /// When the file cannot be read, is no text, or lacks a column that the options name.
+    /// When the file cannot be read, is no text, has no evident form, or lacks a column that the options name.
     pub fn open(file: impl Read + Send + 'static, keys: KeyText, options: &ReadOptions) -> Result<Self, LineError> {
         let of_file = |message: String| LineError { line: 0, message };
         let separator = options.separator.unwrap_or(b'\t');
         // In TSV a lone carriage return may belong to a value.
         let has_lines = |head: &[u8]| {
             let pieces = || head.split(|byte| *byte == b'\r').filter(|piece| !piece.is_empty());
-            let may_be_tsv = options.format.is_none_or(|format| format == RecordFormat::Tsv);
+            let may_be_tsv = options.format.or(options.by_extension).is_none_or(|format| format == RecordFormat::Tsv);
             !may_be_tsv || pieces().filter(|piece| piece.contains(&separator)).count() != 1
         };
         let (lines, beginning) =
@@ -78,45 +68,23 @@ impl RowReader {
         // In a wrong encoding, the guesses below would fail with errors that mislead.
         let encoding = beginning.encoding;
         for (line, text) in (1..).zip(&first).filter(|(_, text)| text.len() < head.len() || beginning.is_whole) {
-            check_line(encoding, line, text)?;
+            encoding.check(text).map_err(|why| of_file(format!("line {line}, {}, {why}", shown(text))))?;
         }
 
-        let mut start = Start::default();
-        let options = &mut options.clone();
-        if let Some(comments) = Comments::of(&first, options) {
-            first[..comments.lines].fill(b"");
-            let next_line = comments.lines as u64 + 1;
-            options.from_line = options.from_line.max(next_line);
-            options.header = comments.has_header.then_some(next_line).or(options.header);
-            start.notes = comments.notes();
-        }
-        let source = match options.format.unwrap_or_else(|| format_of(head, &first, options)) {
-            RecordFormat::Tsv => Source::Lines(lines, start.tsv(&beginning, &first, keys, options).map_err(of_file)?),
-            RecordFormat::Csv if first.first().is_some_and(|line| has_inner_return(line)) => {
-                return Err(of_file(
-                    "some lines end in CR and others in LF; save the file with one kind of line end".into(),
-                ));
-            }
-            RecordFormat::Csv => Source::Lines(lines, start.csv(&first, keys, options).map_err(of_file)?),
-            _ => start.json(lines, head, &first, options),
-        };
-        let (from_line, warnings) = (options.from_line.max(start.first_line), RowWarnings::default());
-        Ok(Self { source, encoding, keys, from_line, next_line: 1, text: Vec::new(), warnings, notes: start.notes })
-    }
-
-    /// Reads a file of lines to its end, and checks that all of it fits its encoding.
-    ///
-    /// # Errors
-    /// The first line that does not fit.
-    pub fn check_encoding(mut self) -> Result<(), LineError> {
-        let Source::Lines(lines, _) = &mut self.source else { return Ok(()) };
-        let mut line = 1;
-        // No load gets past a line that cannot be read, and the load says why.
-        while let Ok(true) = lines.next(&mut self.text) {
-            check_line(self.encoding, line, &self.text)?;
-            line += 1;
-        }
-        Ok(())
+        let mut start = Start::new(&beginning, &first, keys, options);
+        Ok(Self {
+            source: start.source(lines).map_err(of_file)?,
+            encoding,
+            keys,
+            from_line: options.from_line.max(start.first_line),
+            commented: start.commented,
+            is_raw: options.raw,
+            has_repeated_header: false,
+            next_line: 1,
+            text: Vec::new(),
+            warnings: RowWarnings::default(),
+            notes: start.notes,
+        })
     }
 
     /// The line at which reading goes on.
@@ -136,104 +104,89 @@ impl RowReader {
     /// What is wrong, and in which line.
     pub fn next_row(&mut self) -> Result<Option<(u64, Parsed)>, LineError> {
         loop {
-            let (line, parsed) = self.read();
-            let parsed = match parsed {
-                Err(message) => return Err(LineError { line, message }),
-                Ok(Step::Nothing) => continue,
-                Ok(Step::Header) => {
-                    self.notes.extend(self.warnings.about_header().map(|note| (line, note)));
-                    continue;
-                }
-                Ok(Step::End) => {
-                    self.notes.extend(self.warnings.summary().map(|note| (0, note)));
-                    return Ok(None);
-                }
-                Ok(Step::Row(parsed)) => parsed,
+            let (line, step) = match &self.source {
+                Source::Lines(..) => (self.next_line, self.read_line()),
+                Source::Document(..) => self.read_value(),
             };
-            self.notes.extend(self.warnings.about(&parsed, self.keys, line).into_iter().map(|note| (line, note)));
-            return Ok(Some((line, parsed)));
+
+            match step.map_err(|message| LineError { line, message })? {
+                Step::Nothing => {}
+                Step::Header if std::mem::replace(&mut self.has_repeated_header, true) => {}
+                Step::Header => self.notes.push((line, "this line repeats the header".to_owned())),
+                Step::End => return Ok(None),
+                Step::Row(parsed) => {
+                    self.notes.extend(self.warnings.about(&parsed, self.keys).map(|note| (line, note)));
+                    return Ok(Some((line, parsed)));
+                }
+            }
         }
     }
 
-    fn read(&mut self) -> (u64, Result<Step, String>) {
-        let (line, keys) = (self.next_line, self.keys);
-        let encoding = self.encoding;
-        let check = |text: &[u8]| encoding.check(text).map_err(|why| format!("{} {why}", shown(text)));
+    /// Reads the next value of a JSON text, and returns its line, too.
+    fn read_value(&mut self) -> (u64, Result<Step, String>) {
+        let Source::Document(document, objects) = &mut self.source else { unreachable!("the caller has checked") };
+        let found = document.next().map_err(|error| error.to_string());
+        self.next_line = document.scanner.line;
 
-        let (lines, form) = match &mut self.source {
-            Source::Lines(lines, form) => (lines, &*form),
-            Source::Document(document, objects) => {
-                let found = document.next().map_err(|error| error.to_string());
-                self.next_line = document.scanner.line;
-                let step = found.and_then(|found| match found {
-                    None => Ok(Step::End),
-                    Some(_) if document.line < self.from_line => Ok(Step::Nothing),
-                    Some(Found::Row(text)) => check(&text).and_then(|()| objects.parse(keys, &text)).map(Step::Row),
-                    Some(Found::Field(name, text)) if document.shape == Shape::Map => {
-                        check(name.as_ref())?;
-                        check(&text)?;
-                        objects::of_field(keys, &name, &text).map(Step::Row)
-                    }
-                    Some(Found::Field(name, text)) => {
-                        self.notes.extend(objects::about_field_of_etcd(&name, &text).map(|note| (0, note)));
-                        Ok(Step::Nothing)
-                    }
-                });
-                return (document.line, step);
+        let step = found.and_then(|found| match found {
+            None => Ok(Step::End),
+            Some(_) if document.line < self.from_line => Ok(Step::Nothing),
+            Some(Found::Row(text)) => {
+                check(self.encoding, &text)?;
+                objects.parse(self.keys, &text).map(Step::Row)
             }
-        };
-        let is_skipped = line < self.from_line;
-        let step = form.read(lines, &mut self.text, is_skipped).and_then(|count| {
-            self.next_line += count;
-            if !is_skipped {
-                check(&self.text)?;
+            Some(Found::Field(name, text)) if document.shape == Shape::Map => {
+                check(self.encoding, name.as_bytes())?;
+                check(self.encoding, &text)?;
+                objects.parse_field(self.keys, &name, &text).map(Step::Row)
             }
-            let parsed = match form {
-                _ if count == 0 => return Ok(Step::End),
-                _ if is_skipped => None,
-                LineForm::Tsv(tsv) if tsv.raw && !tsv.quoted && lines.end() != LineEnd::CrLf => {
-                    tsv.parse(keys, &self.text)?
-                }
-                LineForm::Tsv(tsv) => tsv.parse(keys, without_return(&self.text))?,
-                LineForm::Table(table) => return table.parse(keys, without_return(&self.text)),
-                LineForm::Json(_) if self.text.trim_ascii().is_empty() => None,
-                LineForm::Json(objects) => Some(objects.parse(keys, self.text.trim_ascii())?),
-            };
-            Ok(parsed.map_or(Step::Nothing, Step::Row))
+            Some(Found::Field(name, text)) => {
+                self.notes.extend(objects::about_field_of_etcd(&name, &text).map(|note| (0, note)));
+                Ok(Step::Nothing)
+            }
         });
-        (line, step)
+        (document.line, step)
+    }
+
+    /// Reads the lines of one row. A cell in quotes may have several.
+    fn read_line(&mut self) -> Result<Step, String> {
+        let Source::Lines(lines, form) = &mut self.source else { unreachable!("the caller has checked") };
+        let text = &mut self.text;
+        text.clear();
+        if !append_line(lines, text)? {
+            return Ok(Step::End);
+        }
+
+        self.next_line += 1;
+        let is_comment = |dialect: Dialect| text.starts_with(b"#") && dialect.pieces(text).count() < dialect.width;
+        if self.next_line <= self.from_line || self.commented.is_some_and(is_comment) {
+            return Ok(Step::Nothing);
+        }
+
+        if let LineForm::Table(table) = form {
+            self.next_line += table.splitter.split(text, lines.end().byte(), |text| append_line(lines, text))? - 1;
+        }
+        check(self.encoding, text)?;
+
+        let parsed = match form {
+            LineForm::Table(table) => return table.parse(self.keys, text),
+            LineForm::Tsv(tsv) if self.is_raw && lines.end() != LineEnd::CrLf => tsv.parse(self.keys, text)?,
+            LineForm::Tsv(tsv) => tsv.parse(self.keys, without_return(text))?,
+            LineForm::Json(_) if text.trim_ascii().is_empty() => None,
+            LineForm::Json(objects) => Some(objects.parse(self.keys, text.trim_ascii())?),
+        };
+        Ok(parsed.map_or(Step::Nothing, Step::Row))
     }
 }
 
-impl LineForm {
-    /// Reads the lines of one row into `text`, and returns their number. A field in quotes may have several.
-    fn read(&self, lines: &mut Lines, text: &mut Vec<u8>, is_skipped: bool) -> Result<u64, String> {
-        // A line that is too long has been read in part, which shows its key.
-        let failed = |error: io::Error, text: &[u8]| match text {
-            [] => error.to_string(),
-            text => format!("{error}, in {}", shown(text)),
-        };
-        if !lines.next(text).map_err(|error| failed(error, text))? {
-            return Ok(0);
-        }
-        let dialect = match self {
-            Self::Table(table) if !is_skipped => table.dialect,
-            Self::Tsv(tsv) if tsv.quoted && !is_skipped => Dialect::of(tsv.separator),
-            _ => return Ok(1),
-        };
-        let (mut count, mut is_open) = (1, dialect.ends_in_quotes(text, false));
-        while is_open {
-            text.push(lines.end().byte());
-            let end = text.len();
-            if !lines.append_next(text).map_err(|error| failed(error, text))? {
-                return Err("a quote is opened here and never closed".to_owned());
-            }
-            (count, is_open) = (count + 1, dialect.ends_in_quotes(&text[end..], true));
-        }
-        Ok(count)
-    }
+fn check(encoding: FileEncoding, text: &[u8]) -> Result<(), String> {
+    encoding.check(text).map_err(|why| format!("{} {why}", shown(text)))
 }
 
-fn without_return(line: &[u8]) -> &[u8] {
-    line.strip_suffix(b"\r").unwrap_or(line)
+fn append_line(lines: &mut Lines, text: &mut Vec<u8>) -> Result<bool, String> {
+    // A line that is too long has been read in part, which shows its key.
+    lines.append_next(text).map_err(|error| match &text[..] {
+        [] => error.to_string(),
+        text => format!("{error}, in {}", shown(text)),
+    })
 }

@@ -44,6 +44,11 @@ pub(super) fn of(format: RecordFormat) -> ReadOptions {
     ReadOptions { format: Some(format), ..ReadOptions::default() }
 }
 
+/// The options for a file whose name has the extension of this form.
+pub(super) fn named(format: RecordFormat) -> ReadOptions {
+    ReadOptions { by_extension: Some(format), ..ReadOptions::default() }
+}
+
 pub(super) fn columns(key: &str, value: &str) -> ReadOptions {
     let [key_column, value_column] = [key, value].map(|name| Some(name.to_owned()).filter(|name| !name.is_empty()));
     ReadOptions { key_column, value_column, ..ReadOptions::default() }
@@ -88,14 +93,14 @@ proptest! {
             let key = if is_integer { integer_key(number / 2) } else { key.into() };
             v1::Row { key, value: value.into(), version: 7, expires: expires * (number % 2), lease: lease / 2 }
         });
-        let rows: Vec<v1::Row> = rows.collect();
+        let rows: std::collections::BTreeMap<_, _> = rows.map(|row| (row.key.clone(), row)).collect();
+        let rows: Vec<v1::Row> = rows.into_values().collect();
         for format in RecordFormat::value_variants().iter().copied() {
             if format == RecordFormat::Consul && !is_integer && rows.iter().any(|row| str::from_utf8(&row.key).is_err()) {
                 continue;
             }
             let file = written(format, keys, &rows);
-            let end = |row| if format.has_ends() { RowEnd::of(row) } else { RowEnd::Never };
-            let expected: Vec<_> = rows.iter().map(|row| (&row.key, &row.value, end(row))).collect();
+            let expected: Vec<_> = rows.iter().map(|row| (&row.key, &row.value, RowEnd::of(row))).collect();
             for options in [of(format), ReadOptions::default()] {
                 let read = read_with(keys, &options, &file);
                 let found: Vec<_> = read.parsed.iter().map(|row| (&row.key, &row.value, row.end)).collect();
@@ -133,7 +138,7 @@ fn tables_of_two_columns_give_the_same_rows_however_they_were_saved() {
 fn quotes_count_only_at_the_beginning_of_a_field() {
     let file = "part;description\nP-1;pipe 3\" long\nP-2;\"two\n\"\"lines\"\"\"\nP-3;C:\\new 5\"\n";
     has_rows(&ReadOptions::default(), file, "P-1=pipe 3\" long|P-2=two\n\"lines\"|P-3=C:\\new 5\"");
-    let quoted = ReadOptions { quoted: true, ..ReadOptions::default() };
+    let quoted = ReadOptions { quoted: true, header: Some(0), ..ReadOptions::default() };
     has_rows(&quoted, "a\t3\" pipe\nb\t\"x\ty\"\nc\t5\"\n", "a=3\" pipe|b=x\ty|c=5\"");
 }
 
@@ -155,35 +160,26 @@ fn a_wide_table_becomes_objects_unless_a_column_is_chosen() {
 }
 
 #[test]
-fn a_doubtful_header_has_a_note_and_options_decide() {
-    let doubtful = read("Tier,Futter\nHund,Wurst\n");
-    assert!(doubtful.rows.starts_with("Tier=") && doubtful.notes.contains("add --header=1"), "{doubtful:?}");
-    let header = |line| ReadOptions { header: Some(line), ..ReadOptions::default() };
-    has_rows(&header(2), "Zoo,heute\nTier,Futter\nHund,Wurst\n", "Hund=Wurst");
-    let skipped = read("host,localhost\nport,8080\n");
-    assert!(skipped.rows == "port=8080" && skipped.notes.contains("--no-header"), "{skipped:?}");
-    has_rows(&header(0), "host,localhost\nport,8080\n", "host=localhost|port=8080");
-}
-
-#[test]
-fn tsv_is_read_as_earlier_releases_have_read_it() {
+fn tsv_has_any_text_in_its_values() {
     let raw = ReadOptions { raw: true, ..ReadOptions::default() };
-    let semicolon = ReadOptions { separator: Some(b';'), ..ReadOptions::default() };
+    let semicolon = ReadOptions { separator: Some(b';'), header: Some(0), ..of(RecordFormat::Tsv) };
     let later = ReadOptions { from_line: 3, ..ReadOptions::default() };
     for (options, file, rows, note) in [
         (&columns("", ""), "host\tlocalhost\nport\t8080\n", "host=localhost|port=8080", ""),
-        (&columns("", ""), "key\tvalue\nuser\tanna\n", "key=value|user=anna", "1: `key\\tvalue` is loaded as a row"),
-        (&columns("", ""), "a\tx\ty\n", "a=x\ty", "1: the value of key \"a\" contains a separator"),
-        (&columns("", ""), "\"k\"\t\"v\"\n", "\"k\"=\"v\"", "--quoted"),
-        (&columns("", ""), "{\"a\":1}\ta,b\n\t\n", "{\"a\":1}=a,b|=", "2: this row is loaded under the empty key"),
+        (&columns("", ""), "1\tx\ty\n", "1=x\ty", "1: key \"1\" has the rest of its line"),
+        (&columns("", ""), "a\t\"v, w\"\n", "a=\"v, w\"", ""),
+        (&columns("", ""), "{\"a\":1}\ta,b\n\t\n", "{\"a\":1}=a,b|=", "2: key \"\" is empty"),
         (&columns("", ""), "a\tone\rtwo", "a=one\rtwo", ""),
-        (&raw, "a\t1\r\n\nb\tC:\\dir\n", "a=1\r|b=C:\\dir", "carriage return"),
-        (&semicolon, "k;a;b\\n\n", "k=a;b\n", "separator"),
+        (&raw, "a\t1\r\n\nb\tC:\\dir\n", "a=1\r|b=C:\\dir", ""),
+        (&semicolon, "k;a;b\\n\n", "k=a;b\n", "the rest of its line"),
         (&later, "Title, one\nTitle, two\na\t1\n", "a=1", ""),
-        (&later, "id\tname\tcity\n\n1\ta\tb\n", r#"1={"id":"1","name":"a","city":"b"}"#, "--no-header"),
+        (&later, "id\tname\tcity\n\n1\ta\tb\n", r#"1={"id":"1","name":"a","city":"b"}"#, "names the columns"),
     ] {
         let read = read_with(BYTES, options, file);
-        assert!(read.rows == rows && read.notes.contains(note) && read.notes.is_empty() == note.is_empty(), "{read:?}");
+        assert!(
+            read.rows == rows && read.notes.contains(note) && read.notes.is_empty() == note.is_empty(),
+            "{file:?}: {read:?}"
+        );
     }
 }
 
@@ -215,8 +211,9 @@ fn exports_of_etcd_and_consul_are_decoded() {
     let etcd = read(etcd);
     assert!(etcd.rows == "a=1|b=|c=" && etcd.notes.contains("more rows"), "{etcd:?}");
     assert!(matches!(etcd.parsed[2].end, RowEnd::WithLease(_)));
-    let consul = read(r#"[{"key":"app/port","flags":0,"value":"ODA4MA=="},{"key":"app/","flags":4,"value":""}]"#);
-    assert!(consul.rows == "app/port=8080|app/=" && consul.notes.contains("`flags`"), "{consul:?}");
+    let consul = r#"[{"key":"app/port","flags":0,"value":"ODA4MA=="},{"key":"app/","flags":4,"value":""}]"#;
+    assert!(read(consul).error.contains("`flags` would be lost; add --format consul"));
+    assert_eq!(read_with(BYTES, &of(RecordFormat::Consul), consul).rows, "app/port=8080|app/=");
     let large = read(format!(r#"[{{"key":"k","flags":0,"value":"{}"}}]"#, "YWFh".repeat(50_000)));
     assert!(large.rows == format!("k={}", "a".repeat(150_000)), "the first row is longer than the head");
 }
@@ -253,14 +250,10 @@ fn rows_that_may_be_mistakes_have_a_note_with_line_and_key() {
     let barcodes = "ean\tname\n4,00638E+12\tpencil\n4,00638E+12\tpen\n4,00638E+12\teraser\n4001234\truler\n";
     for (file, note) in [
         (barcodes, "2: key \"4,00638E+12\" looks like a long number"),
-        (barcodes, "3: key \"4,00638E+12\" is in line 2, too"),
-        (barcodes, "0: 2 rows have replaced"),
         ("id,name,city\n1,a\n2,b,c\n3,d,e\n", "2: key \"1\" has fewer cells"),
         ("id,sum\n10.0,1\nTOTAL,1\n", "2: key \"10.0\" is loaded with its `.0`"),
         ("id,sum\n10.0,1\nTOTAL,1\n", "3: key \"TOTAL\" is loaded as a row"),
         ("id,name\n1 ,a\n", "2: key \"1 \" begins or ends with a space"),
-        (r#"{"key":"k","value":"v","colour":"red"}"#, "1: the field `colour` of key \"k\" is not loaded"),
-        (r#"{"data":[{"id":1}]}"#, "1: the list in field \"data\""),
     ] {
         assert_eq!(read(file).notes.matches(note).count(), 1, "{note}: {:?}", read(file));
     }

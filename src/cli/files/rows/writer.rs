@@ -3,7 +3,7 @@
 use super::{
     RecordFormat,
     cell::{key_cell, value_cell},
-    head::is_sure_header,
+    tsv::{self, may_have_header},
 };
 use crate::{
     row_end::RowEnd,
@@ -13,7 +13,7 @@ use base64::{Engine as _, engine::general_purpose::STANDARD as BASE64};
 use meridian_proto::v1;
 use meridian_server::etcd_key_value;
 use serde::Serialize;
-use serde_json::json;
+use serde_json::{Value, json};
 
 /// The header of a CSV file. Only below exactly this header do `'` and `b64:` have a meaning.
 pub(super) const CSV_COLUMNS: [&str; 4] = ["key", "value", "expires", "lease"];
@@ -40,25 +40,21 @@ pub struct RowWriter {
     rows: u64,
     /// The last row of an array. It gets a comma if another follows.
     held: Option<String>,
+    /// The first lines of TSV, until they show whether the first one needs an escape.
+    first_lines: Vec<String>,
 }
 
 impl RowWriter {
     /// A writer that has written nothing.
     #[must_use]
     pub const fn new(format: RecordFormat, keys: KeyText) -> Self {
-        Self { format, keys, is_store: false, rows: 0, held: None }
+        Self { format, keys, is_store: false, rows: 0, held: None, first_lines: Vec::new() }
     }
 
     /// The same for the store behind etcd's API. It writes the values that clients of etcd see.
     #[must_use]
     pub const fn of_store(format: RecordFormat, keys: KeyText) -> Self {
-        Self { format, keys, is_store: true, rows: 0, held: None }
-    }
-
-    /// Whether the lines say when rows end.
-    #[must_use]
-    pub fn has_ends(&self) -> bool {
-        self.format.has_ends() || self.is_store && self.format == RecordFormat::Etcd
+        Self { format, keys, is_store: true, rows: 0, held: None, first_lines: Vec::new() }
     }
 
     /// The line before all rows.
@@ -74,7 +70,7 @@ impl RowWriter {
         }
     }
 
-    /// Takes a row, and returns the next line if one is complete.
+    /// Takes a row, and returns the next lines if they are complete.
     ///
     /// # Errors
     /// When the form cannot hold the key.
@@ -87,7 +83,7 @@ impl RowWriter {
         let value = || BASE64.encode(&row.value);
         self.rows += 1;
         let line = match self.format {
-            RecordFormat::Tsv => return Ok(Some(self.tsv(row))),
+            RecordFormat::Tsv => return Ok(self.tsv(row)),
             RecordFormat::Csv => {
                 let [expires, lease] = [end.expires(), end.lease()].map(Option::unwrap_or_default);
                 return Ok(Some(format!("{},{},{expires},{lease}", key_cell(&key), value_cell(&row.value))));
@@ -98,7 +94,8 @@ impl RowWriter {
                 serde_json::to_string(&record).expect("a record is plain data")
             }
             RecordFormat::Etcd => {
-                let mut object = json!({ "key": BASE64.encode(key), "mod_revision": 1, "value": value() });
+                let object = json!({ "key": BASE64.encode(key), "mod_revision": 1, "value": value() });
+                let mut object = with_end(object, end);
                 if let Some(found) = of_etcd {
                     object["create_revision"] = found.create_revision.into();
                     object["mod_revision"] = found.mod_revision.into();
@@ -111,37 +108,57 @@ impl RowWriter {
             }
             RecordFormat::Consul => {
                 let no_text = |_| format!("the key {} is not text, which Consul needs", keys.shown(&row.key));
-                json!({ "key": std::str::from_utf8(&key).map_err(no_text)?, "flags": 0, "value": value() }).to_string()
+                let key = std::str::from_utf8(&key).map_err(no_text)?;
+                with_end(json!({ "key": key, "flags": 0, "value": value() }), end).to_string()
             }
         };
         Ok(if self.format == RecordFormat::Jsonl { Some(line) } else { self.held.replace(line).map(|held| held + ",") })
     }
 
     /// The lines after the last row.
-    pub fn last_lines(self) -> impl Iterator<Item = String> {
+    pub fn last_lines(mut self) -> impl Iterator<Item = String> {
         let last = match self.format {
-            RecordFormat::Tsv | RecordFormat::Jsonl | RecordFormat::Csv => None,
+            RecordFormat::Tsv => self.take_first_lines(),
+            RecordFormat::Jsonl | RecordFormat::Csv => None,
             RecordFormat::Json | RecordFormat::Consul => Some("]".to_owned()),
             RecordFormat::Etcd => Some(format!(r#"],"count":{}}}"#, self.rows)),
         };
         self.held.into_iter().chain(last)
     }
 
-    /// A first row that would be taken for a header or a byte-order mark begins with an escape.
-    fn tsv(&self, row: &v1::Row) -> String {
-        let line = format!("{}\t{}", self.keys.tsv(&row.key), to_tsv(&row.value));
-        match line
-            .chars()
-            .next()
-            .filter(|first| self.rows == 1 && (*first == '\u{feff}' || is_sure_header(line.as_bytes())))
-        {
-            Some(first) => line
-                .bytes()
-                .take(first.len_utf8())
-                .map(|byte| format!("\\x{byte:02x}"))
-                .chain([line[first.len_utf8()..].to_owned()])
-                .collect(),
-            None => line,
+    fn tsv(&mut self, row: &v1::Row) -> Option<String> {
+        let mut line = format!("{}\t{}", self.keys.tsv(&row.key), to_tsv(&row.value));
+        let end = RowEnd::of(row);
+        line.extend(end.expires().map(|at| format!("{}{at}", tsv::EXPIRES)));
+        line.extend(end.lease().map(|id| format!("{}{id}", tsv::LEASE)));
+        if self.rows > tsv::FIRST_LINES as u64 {
+            return Some(line);
         }
+
+        self.first_lines.push(line);
+        (self.first_lines.len() == tsv::FIRST_LINES).then(|| self.take_first_lines()).flatten()
     }
+
+    /// A first row begins with an escape if it may be taken for a header, a cell in quotes or a byte-order mark.
+    fn take_first_lines(&mut self) -> Option<String> {
+        let lines = std::mem::take(&mut self.first_lines);
+        let mut text = lines.join("\n");
+        let first = text.chars().next()?;
+
+        if matches!(first, '\u{feff}' | '"') || may_have_header(&Vec::from_iter(lines.iter().map(String::as_bytes))) {
+            let escaped: String = text.bytes().take(first.len_utf8()).map(|byte| format!("\\x{byte:02x}")).collect();
+            text.replace_range(..first.len_utf8(), &escaped);
+        }
+        Some(text)
+    }
+}
+
+/// Adds the end of a row to an object for etcd or Consul.
+fn with_end(mut object: Value, end: RowEnd) -> Value {
+    match end {
+        RowEnd::Never => {}
+        RowEnd::At(_) => object["expires"] = end.expires().into(),
+        RowEnd::WithLease(lease) => object["lease"] = lease.into(),
+    }
+    object
 }
