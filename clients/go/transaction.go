@@ -479,13 +479,11 @@ func sortedRows(rows map[string]Row) []Row {
 	return slices.SortedFunc(maps.Values(rows), func(a, b Row) int { return cmp.Compare(a.Key, b.Key) })
 }
 
-// isLate logs an error if the function has returned already. These methods have no result that could say so.
-func (t *Txn) isLate(method string) bool {
-	if !t.isOver.Load() {
-		return false
+// mustRun panics after the end of the transaction. The methods that write have no error to return.
+func (t *Txn) mustRun(method string) {
+	if t.isOver.Load() {
+		panic("meridian: " + method + " was called after the end of its transaction, and would have no effect")
 	}
-	t.shared.client.settings.log().Error("meridian: a transaction was used after its end, without effect", "method", method)
-	return true
 }
 
 func (t *Txn) rankOf(at place, w *Write) rank {
@@ -517,9 +515,7 @@ func (t *Txn) write(k Keyspace, w Write) {
 
 // Put sets the value of a row when the transaction ends. The options can be [TTL] and [WithLease].
 func (t *Txn) Put(k Keyspace, key string, value []byte, options ...WriteOption) {
-	if t.isLate("Put") {
-		return
-	}
+	t.mustRun("Put")
 	w := Put(key, bytes.Clone(value), options...)
 	if w.condition != nil || w.previous || w.session != nil {
 		w.err = invalid("options", "a put in a transaction can only have a TTL or a lease")
@@ -529,24 +525,21 @@ func (t *Txn) Put(k Keyspace, key string, value []byte, options ...WriteOption) 
 
 // Delete removes a row when the transaction ends, if there is one.
 func (t *Txn) Delete(k Keyspace, key string) {
-	if !t.isLate("Delete") {
-		t.write(k, Delete(key))
-	}
+	t.mustRun("Delete")
+	t.write(k, Delete(key))
 }
 
 // Increment adds to a counter when the transaction ends. It reads nothing, so concurrent increments cause no conflict.
 // The transaction fails with [ErrInvalidField] if it also puts or deletes the row, or reads it afterwards.
 func (t *Txn) Increment(k Keyspace, key string, delta int64) {
-	if !t.isLate("Increment") {
-		t.increment(k, Increment(key, delta))
-	}
+	t.mustRun("Increment")
+	t.increment(k, Increment(key, delta))
 }
 
 // IncrementFor is as [Txn.Increment]. A counter that does not expire yet is removed after the [TTL].
 func (t *Txn) IncrementFor(k Keyspace, key string, delta int64, ttl time.Duration) {
-	if !t.isLate("IncrementFor") {
-		t.increment(k, Increment(key, delta, TTL(ttl)))
-	}
+	t.mustRun("IncrementFor")
+	t.increment(k, Increment(key, delta, TTL(ttl)))
 }
 
 // increment adds a write to the earlier increments of its row. As with single increments, the first TTL counts.
@@ -565,9 +558,7 @@ func (t *Txn) increment(k Keyspace, w Write) {
 // RequireVersion lets the transaction end only if a row has this version, or with 0, if it is absent. Otherwise the
 // error is [ErrRequirementFailed], and the function does not run again.
 func (t *Txn) RequireVersion(k Keyspace, key string, version uint64) {
-	if t.isLate("RequireVersion") {
-		return
-	}
+	t.mustRun("RequireVersion")
 	t.checkOwner("required row or lock", k.client)
 	check := &pb.RowCheck{Keyspace: k.name, Key: []byte(key), Condition: hasVersion(version)}
 	if version == 0 {
@@ -581,7 +572,6 @@ func (t *Txn) Require(lock *Lock) { t.RequireVersion(lock.keyspace, lock.key, lo
 
 // Session makes later reads in this session see the writes of the transaction.
 func (t *Txn) Session(session *Session) {
-	if !t.isLate("Session") {
-		t.session = session
-	}
+	t.mustRun("Session")
+	t.session = session
 }

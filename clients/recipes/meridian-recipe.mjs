@@ -74,8 +74,12 @@ export class Client {
   }
 
   /** Calls a method of `Kv` that writes, such as 'Put'. The write is applied once, however often it is sent. */
-  write(method, request) {
-    return this.#write(method, request, true);
+  async write(method, request) {
+    const reply = await this.#write(method, request, true);
+    // The error of a batch has the `reply`, with the results of all items.
+    const failed = method === 'Write' && reply.items.find((item) => item.error)?.error;
+    if (!failed) return reply;
+    throw Object.assign(new Error(failed.message), { kind: failed.metadata.kind ?? failed.reason, mayBeApplied: true, reply });
   }
 
   async #write(method, request, mayRepeat) {

@@ -24,6 +24,9 @@ REMEMBERED = 4096
 class MeridianError(Exception):
     """A call has failed. `kind` is a code of docs/use/errors.md, or the gRPC status if no node has answered."""
 
+    #: For a batch of which some items have failed: the answer with the results of all.
+    reply: Any = None
+
     def __init__(self, kind: str, message: str, may_be_applied: bool, attempts: int) -> None:
         super().__init__(f"{kind}: {message}")
         self.kind, self.may_be_applied, self.attempts = kind, may_be_applied, attempts
@@ -83,7 +86,13 @@ class Client:
 
     def write(self, method: str, request: Any) -> Any:
         """Calls a method of `Kv` that writes, such as "Put". The write is applied once, however often it is sent."""
-        return self._write(method, request, may_repeat=True)
+        reply = self._write(method, request, may_repeat=True)
+        failed = [item.error for item in reply.items if item.HasField("error")] if method == "Write" else []
+        if failed:
+            error = MeridianError(failed[0].metadata.get("kind", failed[0].reason), failed[0].message, True, 1)
+            error.reply = reply
+            raise error
+        return reply
 
     def _open_session(self) -> _Session:
         opened = self.read("OpenSession", kv_pb2.OpenSessionRequest())

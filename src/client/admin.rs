@@ -314,8 +314,15 @@ impl Admin {
     /// # Errors
     /// `OUTCOME_UNKNOWN` if the connection was lost during the call.
     pub async fn purge_keyspace(&self, name: &str) -> Result<u32, Error> {
-        let call =
-            Unary::new("Admin/PurgeKeyspace", &v1::PurgeKeyspaceRequest { name: name.to_owned() }).with_timeout();
+        self.purge_keyspace_with(v1::PurgeKeyspaceRequest { name: name.to_owned(), ..Default::default() }).await
+    }
+
+    /// The same with all options.
+    ///
+    /// # Errors
+    /// As [`Self::purge_keyspace`].
+    pub async fn purge_keyspace_with(&self, request: v1::PurgeKeyspaceRequest) -> Result<u32, Error> {
+        let call = Unary::new("Admin/PurgeKeyspace", &request).with_timeout();
         // A second execution could delete a keyspace that somebody has dropped in the meantime.
         let reply: v1::PurgeKeyspaceReply = self.call(call.repeat(Repeat::IfNotExecuted)).await?;
         Ok(reply.purged)

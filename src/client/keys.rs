@@ -146,8 +146,9 @@ pub struct Prefix<T>(pub T);
 impl<T: IntoBytes> IntoRange<RawKeys> for Prefix<T> {
     fn into_range(self) -> v1::KeyRange {
         let prefix = empty::checked_prefix(self.0.into_bytes());
-        let upper = prefix_end(&prefix).map(|end| (end, false));
-        range((!prefix.is_empty()).then_some((prefix, true)), upper)
+        let upper = prefix_end(&prefix).map(|key| v1::Bound { key, inclusive: false });
+        // An empty bound tells this from `..`, which alone may delete all rows.
+        v1::KeyRange { lower: Some(v1::Bound { key: prefix, inclusive: true }), upper }
     }
 }
 

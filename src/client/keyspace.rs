@@ -115,7 +115,8 @@ impl<K: KeyType> Keyspace<K> {
         Batch { keyspace: self.clone(), request, refusal: None, session: None, deadline: self.client.deadline() }
     }
 
-    /// Deletes all rows whose keys are in a range, such as `"a".."b"` or `..`, and returns their number.
+    /// Deletes all rows whose keys are in a range, such as `"a".."b"` or `..`, and returns their number. Only `..`
+    /// deletes all rows: an empty prefix is an error.
     pub fn delete_range(&self, range: impl IntoRange<K>) -> DeleteRange<K> {
         let (range, deadline) = (range.into_range(), self.client.deadline());
         DeleteRange { keyspace: self.clone(), range, session: None, deadline }

@@ -97,6 +97,19 @@ pub fn span_of_query(kind: KeyKind, range: Option<&v1::KeyRange>, prefix: &Bytes
     Ok(span_of_bounds(kind, range)?.intersect(&Span::prefix(prefix)))
 }
 
+/// Refuses a deletion of all rows that does not say so. A mistyped field or an empty variable would cause one.
+pub(crate) fn check_deletion(delete: &v1::DeleteRangeRequest) -> Result<(), Error> {
+    let has_bound =
+        |range: &v1::KeyRange| range.upper.is_some() || range.lower.iter().any(|bound| !bound.key.is_empty());
+    if delete.all || !delete.prefix.is_empty() || delete.range.as_ref().is_some_and(has_bound) {
+        return Ok(());
+    }
+    Err(Error::field(
+        "range",
+        "the range has all keys, but does not say so; to delete all rows, set `all` (in Rust: `..`)",
+    ))
+}
+
 fn span_of_bounds(kind: KeyKind, range: Option<&v1::KeyRange>) -> Result<Span, Error> {
     let Some(range) = range else { return Ok(Span::all()) };
     check_order(kind, range)?;

@@ -251,7 +251,7 @@ impl<K: KeyType> GetMany<K> {
     ) -> Result<(Vec<Option<Row<K>>>, Vec<v1::ReadInfo>), Error> {
         let mut rows = Vec::with_capacity(self.keys.len());
         let mut reads = Vec::with_capacity(self.keys.len());
-        loop {
+        while !self.keys.is_empty() {
             let later = self.keys.split_off(self.keys.len().min(BATCH_ITEMS_MAX));
             let (keyspace, options) = (self.keyspace.name(), self.read.to_pb());
             let keys = std::mem::replace(&mut self.keys, later);
@@ -265,10 +265,8 @@ impl<K: KeyType> GetMany<K> {
                 rows.push(item.row.map(Row::of_pb).transpose()?);
                 reads.extend(item.read);
             }
-            if self.keys.is_empty() {
-                return Ok((rows, reads));
-            }
         }
+        Ok((rows, reads))
     }
 
     async fn run(self) -> Result<Vec<Option<Row<K>>>, Error> {

@@ -240,7 +240,8 @@ impl<K: KeyType> CompareAndSet<K> {
 
 /// Writes to many rows in one request. Each key may occur once. Made by [`Keyspace::batch`].
 ///
-/// Each row is written on its own, unless the batch is [atomic](Self::atomic).
+/// Each row is written on its own, unless the batch is [atomic](Self::atomic). If an item fails, the batch fails, and
+/// [`Error::items`] says what became of each. An unmet condition is no failure.
 ///
 /// ```no_run
 /// # async fn example(rows: meridian::client::Keyspace) -> Result<(), meridian::client::Error> {
@@ -265,7 +266,7 @@ pub struct Batch<K: KeyType> {
 pub struct BatchWritten<K: KeyType> {
     /// Whether every item was applied.
     pub applied: bool,
-    /// One result for each item, in the order of the items.
+    /// One result for each item, in the order of the items. None is an error, because that fails the batch.
     pub items: Vec<Result<Written<K>, Error>>,
 }
 
@@ -342,7 +343,7 @@ impl<K: KeyType> Batch<K> {
         self.request.items.len()
     }
 
-    /// Whether there is no item yet. Sending an empty batch is an error.
+    /// Whether there is no item yet.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.request.items.is_empty()
@@ -358,18 +359,51 @@ impl<K: KeyType> Batch<K> {
             return Err(refusal);
         }
 
+        if self.is_empty() {
+            return Ok(BatchWritten { applied: true, items: Vec::new() });
+        }
+
         self.request.keyspace = self.keyspace.name();
         let reply = match self.keyspace.execute(Op::Write(self.request), self.deadline).await? {
             Answer::Batch(reply) => reply,
             _ => return Err(outcome_unknown(mismatched()).into()),
         };
+        let is_failed = |item: &v1::BatchItemReply| !matches!(item.result, Some(batch_item_reply::Result::Write(_)));
+        let kept = reply.items.iter().any(is_failed).then(|| reply.items.clone());
         let items: Vec<Result<Written<K>, Error>> = reply.items.into_iter().map(item_of).collect();
         if let Some(session) = &self.session {
             for written in items.iter().flatten() {
                 written.add_to(session)?;
             }
         }
-        Ok(BatchWritten { applied: reply.applied, items })
+        match failure_of(&items) {
+            Some(error) => Err(error.with_items(kept.unwrap_or_default())),
+            None => Ok(BatchWritten { applied: reply.applied, items }),
+        }
+    }
+}
+
+/// The error of the first item that has failed, with the outcome of the whole batch.
+fn failure_of<K: KeyType>(items: &[Result<Written<K>, Error>]) -> Option<Error> {
+    let mut failed = items.iter().enumerate().filter_map(|(at, item)| Some((at, item.as_ref().err()?)));
+    let (at, first) = failed.next()?;
+    let message =
+        format!("{} of {} items have failed, first item {at}: {}", failed.count() + 1, items.len(), first.message());
+
+    let may_have_changed =
+        items.iter().any(|item| item.as_ref().map_or_else(Error::maybe_applied, |written| written.applied));
+    let outcome = if may_have_changed { Outcome::Unknown } else { Outcome::NotApplied };
+    Some(
+        meridian_base::error::Error { message: message.into(), outcome: Some(outcome), ..first.as_inner().clone() }
+            .into(),
+    )
+}
+
+impl Error {
+    /// For a [`Batch`] of which some items have failed: one result for each item, in their order. Otherwise empty.
+    #[must_use]
+    pub fn items<K: KeyType>(&self) -> Vec<Result<Written<K>, Self>> {
+        self.item_replies().iter().cloned().map(item_of).collect()
     }
 }
 
@@ -409,8 +443,9 @@ impl<K: KeyType> DeleteRange<K> {
     }
 
     async fn run(self) -> Result<u64, Error> {
+        let all = self.range == v1::KeyRange::default();
         let (keyspace, range) = (self.keyspace.name(), Some(self.range));
-        let delete = v1::DeleteRangeRequest { keyspace, range, ..Default::default() };
+        let delete = v1::DeleteRangeRequest { keyspace, range, all, ..Default::default() };
         match self.keyspace.execute(Op::DeleteRange(delete), self.deadline).await? {
             Answer::DeleteRange(reply) => {
                 if let Some(session) = &self.session {

@@ -260,7 +260,9 @@ pub(crate) async fn every_operation(kv: &mut v1::kv_client::KvClient<tonic::tran
     let range = between((b"a", true), (b"j", true));
     let some = v1::DeleteRangeRequest { keyspace: keyspace.into(), range, ..Default::default() };
     assert_eq!(kv.delete_range(some).await.unwrap().into_inner().deleted, 4);
-    let rest = v1::DeleteRangeRequest { keyspace: keyspace.into(), ..Default::default() };
+    let mut rest = v1::DeleteRangeRequest { keyspace: keyspace.into(), ..Default::default() };
+    assert!(kv.delete_range(rest.clone()).await.unwrap_err().message().contains("set `all`"));
+    rest.all = true;
     assert_eq!(kv.delete_range(rest).await.unwrap().into_inner().deleted, 2);
 }
 

@@ -3251,9 +3251,12 @@ func (x *DropKeyspaceReply) GetKeptUntilUnixMs() uint64 {
 type PurgeKeyspaceRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The name that they had.
-	Name          string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	// Do not wait for their transactions, as a partition without a quorum requires. This can undo the acknowledged writes of such a
+	// transaction to other keyspaces.
+	AcceptDataLoss bool `protobuf:"varint,2,opt,name=accept_data_loss,json=acceptDataLoss,proto3" json:"accept_data_loss,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *PurgeKeyspaceRequest) Reset() {
@@ -3291,6 +3294,13 @@ func (x *PurgeKeyspaceRequest) GetName() string {
 		return x.Name
 	}
 	return ""
+}
+
+func (x *PurgeKeyspaceRequest) GetAcceptDataLoss() bool {
+	if x != nil {
+		return x.AcceptDataLoss
+	}
+	return false
 }
 
 // The result of deleting dropped keyspaces.
@@ -7490,9 +7500,10 @@ const file_meridian_v1_admin_proto_rawDesc = "" +
 	"\x03now\x18\x02 \x01(\bR\x03now\"Z\n" +
 	"\x11DropKeyspaceReply\x12\x18\n" +
 	"\adropped\x18\x01 \x01(\bR\adropped\x12+\n" +
-	"\x12kept_until_unix_ms\x18\x02 \x01(\x04R\x0fkeptUntilUnixMs\"*\n" +
+	"\x12kept_until_unix_ms\x18\x02 \x01(\x04R\x0fkeptUntilUnixMs\"T\n" +
 	"\x14PurgeKeyspaceRequest\x12\x12\n" +
-	"\x04name\x18\x01 \x01(\tR\x04name\",\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12(\n" +
+	"\x10accept_data_loss\x18\x02 \x01(\bR\x0eacceptDataLoss\",\n" +
 	"\x12PurgeKeyspaceReply\x12\x16\n" +
 	"\x06purged\x18\x01 \x01(\rR\x06purged\"G\n" +
 	"\x16RestoreKeyspaceRequest\x12\x12\n" +

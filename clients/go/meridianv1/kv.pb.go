@@ -1480,7 +1480,7 @@ type BatchRequest struct {
 	// For nodes and the client library, with a `Route`: this is one write of a batch that is not atomic. The other writes have
 	// the same session and sequence.
 	Part bool `protobuf:"varint,7,opt,name=part,proto3" json:"part,omitempty"`
-	// For `meridian backup restore`: the rows come from a backup. A partition that has lost all rows accepts only such batches.
+	// For `meridian backup restore`: the rows come from a backup. A partition that lacks rows accepts only such batches.
 	Restores      bool `protobuf:"varint,8,opt,name=restores,proto3" json:"restores,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2120,12 +2120,14 @@ type DeleteRangeRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Name of the keyspace. Empty: `default`.
 	Keyspace string `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
-	// The range. Without bounds and without a prefix, all rows of the keyspace are deleted.
+	// The range.
 	Range *KeyRange `protobuf:"bytes,2,opt,name=range,proto3" json:"range,omitempty"`
 	// Makes it safe to repeat the request.
 	Session *WriteSession `protobuf:"bytes,3,opt,name=session,proto3" json:"session,omitempty"`
 	// Deletes only keys that begin with these bytes, as in `ScanRequest.prefix`.
-	Prefix        []byte `protobuf:"bytes,4,opt,name=prefix,proto3" json:"prefix,omitempty"`
+	Prefix []byte `protobuf:"bytes,4,opt,name=prefix,proto3" json:"prefix,omitempty"`
+	// Allows a request without bounds and without a prefix, which deletes all rows of the keyspace.
+	All           bool `protobuf:"varint,5,opt,name=all,proto3" json:"all,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2186,6 +2188,13 @@ func (x *DeleteRangeRequest) GetPrefix() []byte {
 		return x.Prefix
 	}
 	return nil
+}
+
+func (x *DeleteRangeRequest) GetAll() bool {
+	if x != nil {
+		return x.All
+	}
+	return false
 }
 
 // How many rows were deleted.
@@ -4855,12 +4864,13 @@ const file_meridian_v1_kv_proto_rawDesc = "" +
 	"\x0echanged_ranges\x18\x05 \x03(\rR\rchangedRanges\x12!\n" +
 	"\funmet_writes\x18\x06 \x03(\rR\vunmetWrites\x12*\n" +
 	"\x04info\x18\a \x01(\v2\x16.meridian.v1.WriteInfoR\x04info\x12+\n" +
-	"\x05reads\x18\b \x03(\v2\x15.meridian.v1.ReadInfoR\x05reads\"\xaa\x01\n" +
+	"\x05reads\x18\b \x03(\v2\x15.meridian.v1.ReadInfoR\x05reads\"\xbc\x01\n" +
 	"\x12DeleteRangeRequest\x12\x1a\n" +
 	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\x12+\n" +
 	"\x05range\x18\x02 \x01(\v2\x15.meridian.v1.KeyRangeR\x05range\x123\n" +
 	"\asession\x18\x03 \x01(\v2\x19.meridian.v1.WriteSessionR\asession\x12\x16\n" +
-	"\x06prefix\x18\x04 \x01(\fR\x06prefix\"\x8a\x01\n" +
+	"\x06prefix\x18\x04 \x01(\fR\x06prefix\x12\x10\n" +
+	"\x03all\x18\x05 \x01(\bR\x03all\"\x8a\x01\n" +
 	"\x10DeleteRangeReply\x12\x18\n" +
 	"\adeleted\x18\x01 \x01(\x04R\adeleted\x12,\n" +
 	"\x05infos\x18\x02 \x03(\v2\x16.meridian.v1.WriteInfoR\x05infos\x12.\n" +

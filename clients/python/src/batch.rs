@@ -77,10 +77,7 @@ impl Writing {
         let batch = self.list.iter().cloned().fold(empty, |batch, item| item.add_to(batch));
         self.may_be_applied = true;
         let written = batch.await;
-        self.may_be_applied = match &written {
-            Ok(written) => written.items.iter().any(|item| item.as_ref().err().is_none_or(Error::maybe_applied)),
-            Err(error) => error.maybe_applied(),
-        };
+        self.may_be_applied = written.as_ref().err().is_none_or(Error::maybe_applied);
         written
     }
 }
@@ -149,7 +146,13 @@ impl Batch {
         rows.core.get().run(py, Call::write(options.deadline), move |client, deadline| async move {
             let batch = write_with!(open(&client)?.batch(), options).deadline(deadline.left());
             let batch = if atomic { batch.atomic() } else { batch };
-            Ok(WrittenBatch(kind, writing.send(batch).await?))
+            match writing.send(batch).await {
+                Ok(written) => Ok(WrittenBatch(kind, written, None)),
+                Err(error) if error.items::<RawKeys>().is_empty() => Err(error),
+                Err(error) => {
+                    Ok(WrittenBatch(kind, BatchWritten { applied: false, items: error.items() }, Some(error)))
+                }
+            }
         })
     }
 

@@ -241,17 +241,18 @@ impl Output for WrittenRow {
 }
 
 /// The result of a batch: whether all items were applied, and the result or the error of each.
-pub(crate) struct WrittenBatch(pub(crate) KeyKind, pub(crate) BatchWritten<RawKeys>);
+pub(crate) struct WrittenBatch(pub(crate) KeyKind, pub(crate) BatchWritten<RawKeys>, pub(crate) Option<Error>);
 
 impl Output for WrittenBatch {
     fn into_python(self, py: Python<'_>) -> PyResult<Py<PyAny>> {
-        let Self(kind, BatchWritten { applied, items }) = self;
+        let Self(kind, BatchWritten { applied, items }, failure) = self;
         let item = |item: Result<_, Error>| match item {
             Ok(written) => WrittenRow(kind, written).into_python(py),
             Err(error) => errors::to_python(py, &error).into_value(py).into_py_any(py),
         };
         let items: PyResult<Vec<_>> = items.into_iter().map(item).collect();
-        (applied, items?).into_py_any(py)
+        let failure = failure.map(|error| errors::to_python(py, &error).into_value(py));
+        (applied, items?, failure).into_py_any(py)
     }
 }
 

@@ -35,7 +35,7 @@ def test_a_keyspace_of_bytes_has_no_integer_keys(meridian_client: Client, rows: 
         lambda: numbers.scan().all(),
         lambda: next(iter(numbers.scan())),
         lambda: numbers.count(),
-        lambda: numbers.delete_range(None, None),
+        lambda: numbers.delete_range(all=True),
         lambda: numbers.batch().put(5, "a").write(),
         lambda: numbers.watch().begin(),
         lambda: meridian_client.transaction(write),

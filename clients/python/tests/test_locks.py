@@ -21,6 +21,7 @@ from meridian_kv import (
     Lease,
     LockDroppedWarning,
     MeridianError,
+    RequirementFailedError,
 )
 from meridian_kv.testing import DEADLINES, Cluster
 from relay import Relay, eventually
@@ -107,7 +108,7 @@ def test_a_release_tells_whether_the_lock_was_lost(rows: Keyspace[bytes], lease:
     lock = rows.lock("lock", lease)
     rows.put("lock", "another")
     assert lock.release() is False and rows.delete("lock").existed
-    with rows.lock("lock", lease) as lock:
+    with pytest.raises(RequirementFailedError, match="was lost"), rows.lock("lock", lease) as lock:
         rows.delete("lock")
         lock.wait_until_lost()
         assert not lock.is_held

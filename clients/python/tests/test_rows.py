@@ -87,9 +87,10 @@ def test_a_batch_has_a_result_for_each_item(rows: Keyspace[bytes]) -> None:
     rows.put("text", "x")
     batch = rows.batch().put("a", "1").put("b", "2", if_present=True).delete("c").increment("text")
     assert len(batch) == 4
-    written = batch.write()
-    assert not written.applied
-    a, b, c, text = written.items
+    with pytest.raises(NotANumberError, match="1 of 4 items") as failed:
+        batch.write()
+    assert failed.value.maybe_applied
+    a, b, c, text = failed.value.items
     assert not isinstance(a, MeridianError) and a.applied
     assert not isinstance(b, MeridianError) and not b.applied
     assert not isinstance(c, MeridianError) and not c.existed
@@ -135,7 +136,10 @@ def test_ranges_are_those_of_the_rust_library(rows: Keyspace[bytes]) -> None:
     with pytest.raises(RangeInvertedError):
         rows.scan("d", "b").all()
     assert rows.delete_range("a", "c") == 2
-    assert rows.delete_range(None, None) == 4
+    for start in (None, "", b""):
+        with pytest.raises(ValueError, match="all=True"):
+            rows.delete_range(start, None)
+    assert rows.delete_range(all=True) == 4
 
 
 def test_a_scan_fetches_pages_when_they_are_needed(rows: Keyspace[bytes]) -> None:

@@ -24,6 +24,8 @@ export class MeridianError extends Error {
   readonly retryAfterMs: number;
   /** The facts of the message, such as `limit`. */
   readonly metadata: Readonly<Record<string, string>>;
+  /** After `writeEach`: the `Written` or the error of each write, in their order. */
+  declare readonly results?: readonly ({ readonly applied: boolean; readonly version: bigint } | MeridianError)[];
 
   /** @internal */
   constructor(failure: Failure) {

@@ -26,6 +26,8 @@ import {
 /** The most rows in one answer. */
 const PAGE_ROWS_MAX = 10_000;
 const SCAN = { ...LIST, ...READ };
+const isEmpty = (value: unknown): boolean => value === '' || (value instanceof Uint8Array && value.length === 0);
+
 /** The most writes of `writeEach` that are under way. */
 const WINDOW = 1000;
 const INCREMENT = { ...WRITE, returnPrevious: FLAG, ttlMs: TIME };
@@ -74,6 +76,7 @@ export class Keyspace {
     check(options, READ);
     const reading = new Reading(this.#calls, this.name, options);
     const all = keys.map(keyOf);
+    if (all.length === 0) return [];
     const replies = await this.#calls.run('getMany', this.name, options, (plan) => reading.getMany(plan, all));
     return replies.map(({ row }) => row && new Row(row));
   }
@@ -145,11 +148,14 @@ export class Keyspace {
   }
 
   /**
-   * Makes writes in any order, up to 1,000 at a time. Each is applied or fails on its own. `timeoutMs` limits the whole
+   * Makes writes in any order, up to 1,000 at a time. Each is applied or fails on its own. If one fails, this throws its
+   * error, whose `results` has a result or an error for each write. An unmet condition is no failure.
+   *
+   * `timeoutMs` limits the whole
    * call. Without it, the default timeout of a write that waits for its turn begins anew whenever the cluster has
    * completed another one. So an outage ends all of them after one timeout.
    */
-  async writeEach(writes: readonly Write[], options: WriteOptions = {}): Promise<(Written | MeridianError)[]> {
+  async writeEach(writes: readonly Write[], options: WriteOptions = {}): Promise<Written[]> {
     check(options, WRITE);
     const items = writes.map(checkedItemOf);
     const leases = writes.map(leaseOf);
@@ -169,7 +175,12 @@ export class Keyspace {
       }
     };
     await Promise.all(Array.from({ length: Math.min(WINDOW, items.length) }, work));
-    return results;
+
+    const failed = results.find((result) => result instanceof MeridianError);
+    if (!failed) return results as Written[];
+    const isUnchanged = (result: Written | MeridianError): boolean =>
+      result instanceof MeridianError ? result.outcome === 'not applied' : !result.applied;
+    throw Object.assign(failed.with(results.every(isUnchanged) ? 'not applied' : 'unknown'), { results });
   }
 
   /**
@@ -232,13 +243,19 @@ export class Keyspace {
    * A range that has all keys needs `all: true`.
    */
   async deleteRange(options: Range & WriteOptions & { all?: boolean }): Promise<number> {
+    for (const [name, value] of Object.entries(options)) {
+      if (Object.hasOwn(RANGE, name) && (value === undefined || (name === 'prefix' && isEmpty(value)))) {
+        throw new TypeError(`${name} is undefined or empty; leave it out, and to delete all rows, pass all: true`);
+      }
+    }
     check(options, { ...RANGE, ...WRITE, all: FLAG });
+
     const keyspace = this.name;
     const range = rangeOf(options);
-    if (!range.lower?.key.length && !range.upper && !options.all)
-      throw new TypeError('to delete all rows, pass all: true');
+    const { all = false } = options;
+    if (!range.lower?.key.length && !range.upper && !all) throw new TypeError('to delete all rows, pass all: true');
     const { deleteRange } = await this.#calls.run('deleteRange', keyspace, options, (plan) =>
-      this.#calls.write(plan, (session) => ({ deleteRange: { keyspace, range, session } })),
+      this.#calls.write(plan, (session) => ({ deleteRange: { keyspace, range, all, session } })),
     );
     deleteRange!.infos.forEach((info) => observe(this.#calls.dialer, options.session, info));
     return Number(deleteRange!.deleted);

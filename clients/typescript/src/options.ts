@@ -35,13 +35,10 @@ export const instanceOf = (type: { name: string; prototype: object }): Rule => [
 ];
 export const CALL: Rules<CallOptions> = { timeoutMs: TIME, signal: instanceOf(AbortSignal) };
 
-const NO_CONDITION = 'the write has no condition; for a row that may be absent, use `ifUnchanged: row`';
 const NO_EXPIRY = 'it does not let the row expire';
 const NO_BOUND = 'it does not limit the range';
 /** What an option means if it is set to `undefined`, where that is often a mistake. Each warning is given once. */
 const warnings = new Map([
-  ['ifVersion', NO_CONDITION],
-  ['ifValue', NO_CONDITION],
   ['ttlMs', NO_EXPIRY],
   ['lease', NO_EXPIRY],
   ['prefix', NO_BOUND],
@@ -52,7 +49,10 @@ const warnings = new Map([
   ['through', NO_BOUND],
 ]);
 
-function warnOfUndefined(name: string): void {
+function checkUndefined(name: string): void {
+  if (name === 'ifVersion' || name === 'ifValue') {
+    throw new TypeError(`${name} is undefined; for a row that may be absent, use \`ifUnchanged: row\``);
+  }
   const meaning = warnings.get(name);
   if (!meaning) return;
   warnings.delete(name);
@@ -81,7 +81,7 @@ export function check<T extends object>(options: T, rules: Rules<T>): void {
     if (!Object.hasOwn(rules, name)) {
       throw new TypeError(`unknown option ${name}; the options are ${Object.keys(rules).join(', ')}`);
     }
-    if (options[name] === undefined) warnOfUndefined(name);
+    if (options[name] === undefined) checkUndefined(name);
     else checkValue(name, options[name], rules[name]);
   }
 }

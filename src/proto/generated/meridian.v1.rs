@@ -761,7 +761,7 @@ pub struct BatchRequest {
     /// the same session and sequence.
     #[prost(bool, tag = "7")]
     pub part: bool,
-    /// For `meridian backup restore`: the rows come from a backup. A partition that has lost all rows accepts only such batches.
+    /// For `meridian backup restore`: the rows come from a backup. A partition that lacks rows accepts only such batches.
     #[prost(bool, tag = "8")]
     pub restores: bool,
 }
@@ -899,7 +899,7 @@ pub struct DeleteRangeRequest {
     /// Name of the keyspace. Empty: `default`.
     #[prost(string, tag = "1")]
     pub keyspace: ::prost::alloc::string::String,
-    /// The range. Without bounds and without a prefix, all rows of the keyspace are deleted.
+    /// The range.
     #[prost(message, optional, tag = "2")]
     pub range: ::core::option::Option<KeyRange>,
     /// Makes it safe to repeat the request.
@@ -908,6 +908,9 @@ pub struct DeleteRangeRequest {
     /// Deletes only keys that begin with these bytes, as in `ScanRequest.prefix`.
     #[prost(bytes = "bytes", tag = "4")]
     pub prefix: ::prost::bytes::Bytes,
+    /// Allows a request without bounds and without a prefix, which deletes all rows of the keyspace.
+    #[prost(bool, tag = "5")]
+    pub all: bool,
 }
 /// How many rows were deleted.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -3762,6 +3765,10 @@ pub struct PurgeKeyspaceRequest {
     /// The name that they had.
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
+    /// Do not wait for their transactions, as a partition without a quorum requires. This can undo the acknowledged writes of such a
+    /// transaction to other keyspaces.
+    #[prost(bool, tag = "2")]
+    pub accept_data_loss: bool,
 }
 /// The result of deleting dropped keyspaces.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

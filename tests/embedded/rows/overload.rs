@@ -138,7 +138,7 @@ async fn a_node_with_full_memory_accepts_deletes_and_then_writes_again() {
     kv.write(batch(vec![less.clone()])).await.unwrap();
     is_refused(&refusal(kv.write(batch(vec![less, more])).await), ErrorKind::MemoryFull);
 
-    let everything = v1::DeleteRangeRequest { keyspace: "rows".into(), ..Default::default() };
+    let everything = v1::DeleteRangeRequest { keyspace: "rows".into(), all: true, ..Default::default() };
     let deleted = kv.delete_range(everything).await.unwrap().into_inner().deleted;
     assert_eq!(deleted, rows - 2);
     eventually("room again", async || {

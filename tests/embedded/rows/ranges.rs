@@ -32,7 +32,8 @@ async fn load(numbers: &Keyspace<IntegerKeys>, model: &BTreeMap<u64, String>) {
         // A node may refuse some rows, and the library retries only a share of its writes.
         eventually("a batch is written", async || {
             let batch = left.iter().fold(numbers.batch(), |batch, (key, value)| batch.put(*key, value));
-            let mut items = batch.deadline(PATIENCE).await.unwrap().items.into_iter();
+            let written = batch.deadline(PATIENCE).await;
+            let mut items = written.map_or_else(|error| error.items(), |written| written.items).into_iter();
             left.retain(|_| match items.next().unwrap() {
                 Err(error) if error.kind() == ErrorKind::Overloaded => true,
                 written => !written.unwrap().applied,

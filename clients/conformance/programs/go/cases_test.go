@@ -201,16 +201,22 @@ func testScannedRows(t *testing.T, cluster *meridiantest.Cluster) {
 }
 
 func testLateUse(t *testing.T, cluster *meridiantest.Cluster) {
-	var log notes
-	client, rows := newClient(t, cluster, log.logger())
+	client, rows := newClient(t, cluster)
 	var kept *meridian.Txn
 	succeeds(t, client.Transact(t.Context(), func(txn *meridian.Txn) error { kept = txn; return nil }))
 	_, _, getErr := kept.Get(rows, "late")
 	_, scanErr := kept.Scan(rows, meridian.Prefix("late"))
-	kept.Put(rows, "late", nil)
-	kept.Delete(rows, "late")
-	if !errors.Is(getErr, meridian.ErrCancelled) || !errors.Is(scanErr, meridian.ErrCancelled) || strings.Count(log.String(), "level=ERROR") != 2 {
-		t.Error(getErr, scanErr, log.String())
+	if !errors.Is(getErr, meridian.ErrCancelled) || !errors.Is(scanErr, meridian.ErrCancelled) {
+		t.Error(getErr, scanErr)
+	}
+
+	panics := func(write func()) (has bool) {
+		defer func() { has = recover() != nil }()
+		write()
+		return false
+	}
+	if !panics(func() { kept.Put(rows, "late", nil) }) || !panics(func() { kept.Delete(rows, "late") }) {
+		t.Error("a late write was dropped")
 	}
 }
 

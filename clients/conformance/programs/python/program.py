@@ -97,9 +97,6 @@ async def batch(rows, r):
             case "increment":
                 writes.increment(raw(s["key"]), int(s["delta"]), ttl=seconds(s, "ttlMs"))
     items = (await writes.write(atomic=r.get("atomic", False), deadline=seconds(r, "timeoutMs"))).items
-    for item in items:
-        if isinstance(item, MeridianError):
-            raise item
     return [item.applied for item in items]
 
 

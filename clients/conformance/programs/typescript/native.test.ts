@@ -57,12 +57,31 @@ void test('an option that is undefined keeps its meaning, and warns once', async
   await nextTurn();
   const before = warnings.length;
   for (const round of [1, 2]) {
-    const options = { ifVersion: undefined, ifValue: undefined, ttlMs: undefined, lease: undefined, signal: undefined };
+    const options = { ttlMs: undefined, lease: undefined, signal: undefined };
     assert.equal((await rows.put('~undefined', `${round}`, options)).applied, true);
     assert.equal(await rows.count({ from: '~undefined', to: undefined }), 1);
   }
   const names = warnings.slice(before).map((message) => /option (\w+)/.exec(message)?.[1]);
-  assert.deepEqual(names, ['ifVersion', 'ifValue', 'ttlMs', 'lease', 'to']);
+  assert.deepEqual(names, ['ttlMs', 'lease', 'to']);
+});
+
+void test('a condition or a bound of a deletion that is undefined changes nothing', async () => {
+  await rows.put('~kept', 'old');
+  await assert.rejects(rows.put('~kept', 'new', { ifVersion: undefined }), /ifUnchanged/);
+  await assert.rejects(rows.delete('~kept', { ifValue: undefined }), TypeError);
+  await assert.rejects(rows.deleteRange({ from: '~kept', to: undefined }), TypeError);
+  assert.equal((await rows.get('~kept'))?.text(), 'old');
+});
+
+void test('writeEach fails with all results if one write fails', async () => {
+  await rows.put('~text', 'no number');
+  await assert.rejects(rows.writeEach([{ increment: '~number' }, { increment: '~text' }]), (error: MeridianError) => {
+    assert.deepEqual(
+      error.results?.map((result) => 'applied' in result),
+      [true, false],
+    );
+    return error.outcome === 'unknown';
+  });
 });
 
 void test('ifUnchanged lets one writer win, whether the row was absent or not', async () => {

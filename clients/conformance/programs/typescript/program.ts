@@ -148,10 +148,7 @@ async function batch(rows: Keyspace, r: Request, call: CallOptions): Promise<boo
     if (s.op === 'delete') return { delete: bytes(s.key) };
     return given({ increment: bytes(s.key), by: BigInt(s.delta), ttlMs: s.ttlMs });
   });
-  return (await (r.atomic ? rows.batch(writes, call) : rows.writeEach(writes, call))).map((result) => {
-    if (result instanceof MeridianError) throw result;
-    return result.applied;
-  });
+  return (await (r.atomic ? rows.batch(writes, call) : rows.writeEach(writes, call))).map(({ applied }) => applied);
 }
 
 /** Adds what the step reads to `seen`. */

@@ -109,6 +109,9 @@ def atomic_batch(p):
 @row("rows", "write each on its own", "batch | batch | WriteEach | writeEach | async().writeEach")
 def loose_batch(p):
     assert p("batch", steps=[put("k/a", ifAbsent=True), put("k/new")]) == [False, True]
+    assert p("batch", steps=[]) == p("batch", steps=[], atomic=True) == p("getMany", keys=[]) == []
+    p(**put("k/text", "no number"))
+    p.fails("batch", steps=[put("k/other"), {"op": "increment", "key": "k/text", "delta": "1"}])
 
 
 @row("rows", "JSON", "to_json, json | to_json, json | PutJSON, GetJSON | putJson, getJson | Codec")
@@ -461,10 +464,8 @@ def test_an_empty_argument_keeps_working_and_warns_once(language, installed, sin
             assert p.fails("count", **cases.pop("an empty name")).kind == "WRONG_ARGUMENT"
         for fields in cases.values():
             assert p("count", **fields) == p("count", **fields) == 1
-        if language in ("python", "typescript"):
-            assert p.fails("deleteRange", prefix="").kind == "WRONG_ARGUMENT"
-        else:
-            assert p("deleteRange", prefix="") == 1
+        assert p.fails("deleteRange", prefix="").kind in ("WRONG_ARGUMENT", "INVALID_FIELD")
+        assert p("count", prefix="k") == 1
     assert [log.read_text().count(warning) for warning in cases] == [1] * len(cases)
 
 

@@ -49,6 +49,8 @@ class MeridianError(Exception):
     field: str
     #: Details for programs, such as the `limit` that was exceeded.
     metadata: dict[str, str]
+    #: For a batch of which some items have failed: a `Written` or an error for each item. Otherwise empty.
+    items: list[Any]
 
     def __init__(
         self,
@@ -60,11 +62,13 @@ class MeridianError(Exception):
         retry_after: float | None = None,
         field: str = "",
         metadata: dict[str, str] | None = None,
+        items: list[Any] | None = None,
     ) -> None:
         super().__init__(message)
         self.kind = kind or self.KIND
         self.message, self.outcome, self.is_retryable = message, outcome, is_retryable
         self.retry_after, self.field, self.metadata = retry_after, field, metadata or {}
+        self.items = items or []
 
     def __init_subclass__(cls, kind: str = "") -> None:
         cls.KIND = kind

@@ -33,8 +33,8 @@ class BatchWritten(Generic[K]):
 
     #: Whether every item was applied.
     applied: bool
-    #: One result for each item, in the order of the items. An item that failed has its error here.
-    items: list[Written[K] | MeridianError]
+    #: One result for each item, in the order of the items.
+    items: list[Written[K]]
 
     def __bool__(self) -> bool:
         return self.applied

@@ -19,7 +19,7 @@ from ._core import Lock as _Lock
 from ._core import Mirror as _Mirror
 from ._core import Row, Rows, Run, Runs, Session, Written
 from ._core import admin as _admin
-from ._errors import LeaseDroppedWarning, LockDroppedWarning, MeridianError, waiting_for_changes
+from ._errors import LeaseDroppedWarning, LockDroppedWarning, MeridianError, RequirementFailedError, waiting_for_changes
 from ._greenlets import note_holder, refuse_deadlock
 from ._keeping import Origin
 from ._results import BatchWritten, Event, Expiry, Page
@@ -497,29 +497,34 @@ class Keyspace(Generic[K]):
 
     def delete_range(
         self,
-        start: Key | None,
-        end: Key | None,
+        start: Key | None = None,
+        end: Key | None = None,
         *,
         include_start: bool = True,
         include_end: bool = False,
+        all: bool = False,
         session: Session | None = None,
         deadline: Seconds | None = None,
     ) -> int:
         """Deletes all rows from `start` up to `end`, and returns their number.
 
-        `None` leaves an end open: `delete_range(None, None)` deletes all rows.
+        `None` leaves an end open. To delete all rows, call `delete_range(all=True)`.
         """
+        if end is None and start in (None, "", b""):
+            if not all:
+                raise ValueError("the range has all keys; to delete all rows, use delete_range(all=True)")
+            start = None
         range_ = (start, end, include_start, include_end)
         return self._rows.delete_range(range_, (session, deadline))
 
     def delete_prefix(self, prefix: Value, *, session: Session | None = None, deadline: Seconds | None = None) -> int:
         """Deletes all rows whose keys begin with `prefix`, and returns their number.
 
-        An empty prefix is refused, because it is often a mistake. `delete_range(None, None)` deletes all rows.
+        An empty prefix is refused, because it is often a mistake. `delete_range(all=True)` deletes all rows.
         """
         start, end = self._rows.range_of_prefix(prefix)
         if not start:
-            raise ValueError("prefix is empty; to delete all rows, use delete_range(None, None)")
+            raise ValueError("prefix is empty; to delete all rows, use delete_range(all=True)")
         return self.delete_range(start, end, session=session, deadline=deadline)
 
     def count_prefix(
@@ -963,6 +968,7 @@ class Lock:
 
     It is released when the `with` block ends, when nothing refers to it any more, and when the program ends normally. So
     `if client.try_lock(…):` releases it at once, with a `LockDroppedWarning`. At the latest, it ends with its lease.
+    The end of the block raises a `RequirementFailedError` if the lock was lost before.
 
     A program that stood still may hold it no more without knowing that. To be sure, make your changes in a transaction with
     `t.require_lock(lock)`.
@@ -972,6 +978,7 @@ class Lock:
         self._lock = lock
         self._rows = rows
         self._origin = Origin(is_async=False)
+        self._is_released = False
         note_holder(lock)
 
     def __del__(self) -> None:
@@ -1003,6 +1010,7 @@ class Lock:
 
         After an error or a cancellation, the client goes on trying for as long as the lease lasts.
         """
+        self._is_released = True
         return self._lock.release()
 
     def __enter__(self) -> Self:
@@ -1011,8 +1019,10 @@ class Lock:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
+        was_released = self._is_released
         try:
-            self.release()
+            if not self.release() and not was_released:
+                raise RequirementFailedError("the lock was lost before the end of its block")
         except MeridianError:
             if error is None:
                 raise
@@ -1075,10 +1085,14 @@ class Batch(Generic[K]):
 
         If errors have kept all items from being applied, they stay for another `write`. To add an item discards them.
 
-        Each row is written on its own, and can fail on its own: see `BatchWritten.items`. With `atomic`, all items are
-        applied or none.
+        With `atomic`, all items are applied or none. Otherwise each row is written on its own. If one fails, this raises
+        its error, whose `items` has the result of each. An unmet condition is no failure.
         """
-        return BatchWritten(*(self._batch.write(atomic, (session, deadline))))
+        applied, items, failure = self._batch.write(atomic, (session, deadline))
+        if failure is not None:
+            failure.items = items
+            raise failure
+        return BatchWritten(applied, items)
 
 
 class Transaction:

@@ -429,7 +429,7 @@ async fn delete_range(
              deleted. If that is intended, {instead}"
         )));
     }
-    let request = v1::DeleteRangeRequest { keyspace: keyspace.clone(), range, ..Default::default() };
+    let request = v1::DeleteRangeRequest { keyspace: keyspace.clone(), range, all: true, ..Default::default() };
     let reply = remote.delete_range(request).await?;
     match output.format {
         Format::Json => {

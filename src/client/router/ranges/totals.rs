@@ -159,6 +159,7 @@ impl<C: Caller> Router<C> {
         delete: v1::DeleteRangeRequest,
         steps: &Steps,
     ) -> Result<v1::DeleteRangeReply, Error> {
+        query::check_deletion(&delete)?;
         let keyspace = self.keyspace(&delete.keyspace, steps.deadline()).await?;
         let whole = query::span_of_query(keyspace.kind, delete.range.as_ref(), &delete.prefix)?;
         let is_in_session_of_caller = delete.session.as_ref().is_some_and(|session| !session.client_id.is_empty());

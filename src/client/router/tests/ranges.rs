@@ -283,7 +283,7 @@ proptest! {
             let count = run(&router, count).await.unwrap();
             disturb();
             fake.state.lock().down.clear();
-            let delete = request::Op::DeleteRange(v1::DeleteRangeRequest { range, ..Default::default() });
+            let delete = request::Op::DeleteRange(v1::DeleteRangeRequest { range, all: true, ..Default::default() });
             let deleted = run(&router, delete).await.unwrap();
             let left = fake.state.lock().rows.len();
             (count, deleted, left)
@@ -420,7 +420,7 @@ async fn a_range_delete_that_its_caller_repeats_after_a_split_is_applied_once() 
         rows(&fake, &["a1", "c1", "f1", "n1", "z1"]);
         let session =
             Some(v1::WriteSession { client_id: vec![9; 16].into(), opened: 7, sequence: 1, acknowledged_below: 1 });
-        let delete = request::Op::DeleteRange(v1::DeleteRangeRequest { session, ..Default::default() });
+        let delete = request::Op::DeleteRange(v1::DeleteRangeRequest { session, all: true, ..Default::default() });
         for _ in 0..2 {
             // A new router each time, as if the caller used another node.
             let router = Router::new(Arc::clone(&fake));
@@ -437,7 +437,9 @@ async fn a_range_delete_that_failed_in_one_partition_has_an_unknown_outcome() {
     let (router, fake) = ordered(&["b"]);
     rows(&fake, &["a1", "b1"]);
     fake.state.lock().no_quorum.insert(2);
-    let error = run(&router, request::Op::DeleteRange(v1::DeleteRangeRequest::default())).await.unwrap_err();
+    let error = run(&router, request::Op::DeleteRange(v1::DeleteRangeRequest { all: true, ..Default::default() }))
+        .await
+        .unwrap_err();
     assert_eq!(error.kind(), ErrorKind::NoQuorum);
     assert_eq!(error.outcome, Some(meridian_base::error::Outcome::Unknown));
     assert!(error.metadata.iter().any(|(name, value)| name == "deleted_at_least" && value == "1"), "{error:?}");

@@ -4,6 +4,7 @@ import com.google.protobuf.ByteString;
 import io.meridian.client.internal.Hooks;
 import io.meridian.client.internal.routing.Bounds;
 import io.meridian.client.internal.routing.TextKeys;
+import io.meridian.v1.DeleteRangeRequest;
 import io.meridian.v1.KeyRange;
 import io.meridian.v1.Order;
 import io.meridian.v1.ScanRequest;
@@ -20,13 +21,17 @@ public final class Range<K> {
     /** The prefix, the bounds and the options, as the program has given them. */
     private final ScanRequest given;
 
-    private Range(ScanRequest.Builder given) {
+    /** An empty prefix often comes from a variable that is not set. */
+    private final boolean hasEmptyPrefix;
+
+    private Range(ScanRequest.Builder given, boolean hasEmptyPrefix) {
         this.given = given.build();
+        this.hasEmptyPrefix = hasEmptyPrefix;
     }
 
     /** All keys. */
     public static <K> Range<K> all() {
-        return new Range<>(ScanRequest.newBuilder());
+        return new Range<>(ScanRequest.newBuilder(), false);
     }
 
     /** This key and all higher ones. */
@@ -51,7 +56,7 @@ public final class Range<K> {
         if (bytes.isEmpty()) {
             Hooks.warnOnce("an empty prefix matches all keys; if you mean that, use Range.all()");
         }
-        return new Range<>(ScanRequest.newBuilder().setPrefix(bytes));
+        return new Range<>(ScanRequest.newBuilder().setPrefix(bytes), bytes.isEmpty());
     }
 
     /** Keeps this key and the higher ones. */
@@ -82,17 +87,17 @@ public final class Range<K> {
     }
 
     private Range<K> with(KeyRange bounds) {
-        return new Range<>(given.toBuilder().setRange(bounds));
+        return new Range<>(given.toBuilder().setRange(bounds), hasEmptyPrefix);
     }
 
     /** Makes scans and pages begin with the highest key. */
     public Range<K> reverse() {
-        return new Range<>(given.toBuilder().setOrder(Order.ORDER_DESCENDING));
+        return new Range<>(given.toBuilder().setOrder(Order.ORDER_DESCENDING), hasEmptyPrefix);
     }
 
     /** Makes scans, pages, watches and mirrors leave out the values. */
     public Range<K> keysOnly() {
-        return new Range<>(given.toBuilder().setKeysOnly(true));
+        return new Range<>(given.toBuilder().setKeysOnly(true), hasEmptyPrefix);
     }
 
     /** Makes scans, and all pages together, end after this number of rows. */
@@ -100,7 +105,7 @@ public final class Range<K> {
         if (rows < 1) {
             throw new IllegalArgumentException("a limit must be positive");
         }
-        return new Range<>(given.toBuilder().setLimit(rows));
+        return new Range<>(given.toBuilder().setLimit(rows), hasEmptyPrefix);
     }
 
     /**
@@ -111,7 +116,7 @@ public final class Range<K> {
         if (rows < 0) {
             throw new IllegalArgumentException("an offset must not be negative");
         }
-        return new Range<>(given.toBuilder().setOffset(rows));
+        return new Range<>(given.toBuilder().setOffset(rows), hasEmptyPrefix);
     }
 
     /**
@@ -120,7 +125,7 @@ public final class Range<K> {
      * of a folder. An empty delimiter makes no groups.
      */
     public Range<K> delimiter(K delimiter) {
-        return new Range<>(given.toBuilder().setDelimiter(encode(delimiter)));
+        return new Range<>(given.toBuilder().setDelimiter(encode(delimiter)), hasEmptyPrefix);
     }
 
     /** Routing and transactions compare keys with bounds, so the prefix becomes bounds. Only groups still need it. */
@@ -144,6 +149,16 @@ public final class Range<K> {
             throw new IllegalArgumentException("only scans and pages can have a limit");
         }
         return plainScan().getRange();
+    }
+
+    /** The deletion of the keys. Only {@link #all} may delete all rows. */
+    DeleteRangeRequest.Builder deletion() {
+        KeyRange keys = keys();
+        boolean isOpen = !keys.hasUpper() && keys.getLower().getKey().isEmpty();
+        if (hasEmptyPrefix || isOpen && given.hasRange()) {
+            throw new IllegalArgumentException("the prefix or the bound is empty; to delete all rows, use Range.all()");
+        }
+        return DeleteRangeRequest.newBuilder().setRange(keys).setAll(isOpen);
     }
 
     static ByteString encode(Object key) {

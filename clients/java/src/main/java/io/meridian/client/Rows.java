@@ -15,7 +15,6 @@ import io.meridian.v1.BatchRequest;
 import io.meridian.v1.Bound;
 import io.meridian.v1.Consistency;
 import io.meridian.v1.CountRequest;
-import io.meridian.v1.DeleteRangeRequest;
 import io.meridian.v1.GetReply;
 import io.meridian.v1.GetRequest;
 import io.meridian.v1.HoldAction;
@@ -119,6 +118,9 @@ record Rows<K>(Calls calls, String name, Function<ByteString, K> keys, Session s
     }
 
     CompletableFuture<List<GetReply>> getMany(Plan plan, List<ByteString> all, Read read) {
+        if (all.isEmpty()) {
+            return CompletableFuture.completedFuture(List.of());
+        }
         boolean mayFit = read.needsSnapshot() || all.size() <= KEYS_MAX;
         return mayFit ? getMissing(plan, new OpenGet(all, 0), read) : getInPieces(plan, all, read);
     }
@@ -287,7 +289,7 @@ record Rows<K>(Calls calls, String name, Function<ByteString, K> keys, Session s
     }
 
     CompletableFuture<Long> deleteRange(Plan plan, Range<K> range) {
-        var deletion = DeleteRangeRequest.newBuilder().setKeyspace(name).setRange(range.keys());
+        var deletion = range.deletion().setKeyspace(name);
         var outgoing = new Calls.Outgoing(
                 deletion.getRange().getSerializedSize(),
                 false,
