@@ -47,7 +47,10 @@ func importInto(ours, source *store, name string, count int) {
 	must(0, command.Start())
 	peak := make(chan float64)
 	go func() { peak <- peakMemory(command.Process.Pid) }()
-	must(0, command.Wait())
+	// No client is led to this store, so the verdict is not to switch.
+	if err := command.Wait(); command.ProcessState.ExitCode() != 4 {
+		must(0, err)
+	}
 	took := time.Since(began)
 	var result struct{ Keys int }
 	must(0, json.Unmarshal(output.Bytes(), &result))

@@ -45,7 +45,8 @@ fn an_encrypted_etcd_keeps_its_revisions_and_leases() {
         &format!("etcd import {source} --source-user root --source-password-file txn"),
         "authentication failed",
     );
-    let result = setup.import(&format!("{source} --source-user root --source-password-file password --idle 3s"));
+    let result =
+        setup.import(&format!("{source} --source-user root --source-password-file password --idle 3s --public"));
     assert_eq!(json!([result["keys"], result["leases"], result["revision"]]), json!([5_000, 2, 5]));
     assert!(!result.to_string().contains("secret"));
     assert_eq!(setup.content(&setup.store), setup.content(&etcd.flags));

@@ -163,11 +163,11 @@ fn imported_users_get_the_answers_of_etcd_or_a_warning() {
     let theirs = Caller { address: address.clone(), token: String::new() };
     add_users(&theirs, |words| drop(setup.etcdctl(&etcd.flags, words).unwrap()));
     fs::write(setup.dir.path().join("password"), "secret").unwrap();
-    let result =
-        setup.import(&format!("{address} --store t1 --idle 0s --source-user root --source-password-file password"));
+    let result = setup
+        .import(&format!("{address} --store t1 --idle 0s --public --source-user root --source-password-file password"));
     let kinds: Vec<_> = result["missing"].as_array().unwrap().iter().map(|one| &one["kind"]).collect();
-    assert_eq!(kinds, ["public", "rights_lost", "no_password"]);
-    assert_eq!(result["missing"][1]["why"], "users have lost rights: blind may not write prefix \"/a/\"");
+    assert_eq!(kinds, ["rights_lost", "no_password"]);
+    assert_eq!(result["missing"][0]["why"], "users have lost rights: blind may not write prefix \"/a/\"");
 
     let ours = Caller { address: setup.store.replace("--endpoints ", ""), token: String::new() };
     let ours = ours.log_in("root", setup.meridian("user token root").unwrap().trim());

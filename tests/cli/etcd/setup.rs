@@ -121,9 +121,13 @@ impl Setup {
         (all["header"]["revision"].as_i64().unwrap(), all["kvs"].take())
     }
 
-    /// Runs an import that succeeds.
+    /// Runs an import that opens its store. The exit code must agree with the verdict.
     pub(super) fn import(&self, words: &str) -> Value {
-        serde_json::from_str(&self.meridian(&format!("etcd import {words} -o json")).unwrap()).unwrap()
+        let line = format!("meridian etcd import {words} -o json --endpoints {}", self.nodes);
+        let done = command(self.dir.path(), &line).stdout(Stdio::piped()).output().unwrap();
+        let result: Value = serde_json::from_slice(&done.stdout).unwrap_or_else(|_| panic!("{done:?}"));
+        assert_eq!(done.status.code(), Some(if result["safe_to_switch"] == true { 0 } else { 4 }), "{done:?}");
+        result
     }
 
     pub(super) fn refused(&self, words: &str, why: &str) {

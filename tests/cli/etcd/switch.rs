@@ -23,7 +23,7 @@ fn a_store_is_safe_only_if_somebody_reaches_all_its_keys() {
     let import = |store: &str| format!("{address} --store {store} --idle 0s");
 
     // A script may import first, and make its users afterwards.
-    let said = setup.meridian(&format!("etcd import {}", import("t1"))).unwrap();
+    let said = setup.meridian(&format!("etcd import {}", import("t1"))).unwrap_err();
     assert!(said.contains("do not switch yet") && !said.contains("safe to switch"), "{said}");
     for read in ["get /a/1", "member list"] {
         let refusal = setup.etcdctl(&format!("{} --command-timeout 2s", setup.store), read);
@@ -133,9 +133,10 @@ fn the_keys_of_a_self_signed_etcd_stay_protected() {
     open.etcdctl(&etcd.flags, "put secret 1").unwrap();
     let source = format!("{url} {} --idle 0s", files.replace("--", "--source-"));
     open.refused(&format!("etcd import {url} --source-cacert {stranger}"), "invalid peer certificate");
-    let result = open.import(&source);
-    assert_eq!(missing(&result), ["public"]);
-    assert_eq!(result["missing"][0]["commands"], json!(["meridian cluster encrypt", "meridian user revoke anonymous"]));
+    for said in ["stopped with 0 keys", "meridian cluster encrypt", "meridian user revoke anonymous", "--public"] {
+        open.refused(&format!("etcd import {source}"), said);
+    }
+    assert_eq!(missing(&open.import(&format!("{source} --public"))), [""; 0]);
 
     let dir = tempfile::tempdir().unwrap();
     run(dir.path(), "meridian cert new certs 127.0.0.1").unwrap();

@@ -79,6 +79,9 @@ pub struct Import {
     /// Open the store although it lacks keys above 64 KiB, or above `etcd.request_bytes_max` with their values
     #[arg(long)]
     skip_oversized: bool,
+    /// Copy the keys although the etcd protects them, and here they need no login
+    #[arg(long)]
+    public: bool,
     /// Copy a user under another name, such as root=t1-root; can be repeated
     #[arg(long, value_name = "OLD=NEW", value_parser = users::renaming)]
     rename_user: Vec<(String, String)>,
@@ -159,6 +162,7 @@ async fn work(args: &Import, steps: &mut Steps<'_>) -> Result<Report, Failure> {
     steps.open(&mut changes).await?;
     report.source_revision = changes.revision;
     report.expired = changes.expired;
+    report.missing.retain(|missing| !args.public || !missing.is_public());
     report.missing.extend(higher.missing);
     report.limit_warnings = higher.warnings;
     Ok(report)
@@ -171,7 +175,15 @@ async fn warn_before_copy(args: &Import, steps: &Steps<'_>, protection: Protecti
         steps.progress.say(&format!("warning: will not copy {what}"));
     }
     let access = steps.target.access().await?;
-    for missing in (Facts { access: &access, protection, plan: &plan }).missing_before_copy() {
+    let facts = Facts { access: &access, protection, plan: &plan };
+    if let Some(public) = facts.public().filter(|_| !args.public) {
+        let text = report::text_of(&public);
+        return Err(Failure::ConditionNotMet(format!(
+            "nothing is copied: {text}\nTo copy the keys all the same, add --public"
+        )));
+    }
+
+    for missing in facts.missing_before_copy() {
         steps.progress.say(&format!("warning: {}", report::text_of(&missing)));
     }
     Ok(())

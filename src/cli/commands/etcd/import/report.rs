@@ -133,13 +133,14 @@ impl Report {
             Format::Table => {
                 self.print_copied(&steps.target, &not_copied, output)?;
                 self.print_access(output)?;
-                return output.line(&self.verdict());
+                if self.missing.is_empty() {
+                    output.line(&self.verdict())?;
+                }
             }
         }
-        if !self.missing.is_empty() {
-            print_message(&self.verdict());
-        }
-        Ok(())
+
+        output.flush()?;
+        if self.missing.is_empty() { Ok(()) } else { Err(Failure::ConditionNotMet(self.verdict())) }
     }
 
     fn print_copied(&self, target: &Target, not_copied: &[String], output: &mut Output) -> Result<(), Failure> {

@@ -16,6 +16,8 @@ use meridian_placement::{
 use meridian_proto::v1::{EtcdStoreUser, Right};
 use serde::Serialize;
 
+const PUBLIC: &str = "public";
+
 /// Something that must be done before the clients switch.
 #[derive(Serialize, Debug)]
 pub(super) struct Missing {
@@ -29,6 +31,10 @@ pub(super) struct Missing {
 impl Missing {
     pub(super) fn new(kind: &'static str, why: String, commands: impl IntoIterator<Item = String>) -> Self {
         Self { kind, why, commands: commands.into_iter().collect() }
+    }
+
+    pub(super) fn is_public(&self) -> bool {
+        self.kind == PUBLIC
     }
 
     /// The locks whose holders may still live.
@@ -144,7 +150,7 @@ impl Facts<'_> {
         })
     }
 
-    fn public(&self) -> Option<Missing> {
+    pub(super) fn public(&self) -> Option<Missing> {
         let asked = match self.protection {
             Protection::None => return None,
             Protection::Certificates => "a certificate",
@@ -157,7 +163,7 @@ impl Facts<'_> {
         );
         let encrypt = (!self.access.reply.requires_tls).then_some("meridian cluster encrypt");
         Some(Missing::new(
-            "public",
+            PUBLIC,
             why,
             encrypt.into_iter().chain(["meridian user revoke anonymous"]).map(str::to_owned),
         ))
