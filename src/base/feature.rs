@@ -39,6 +39,8 @@ impl Level {
     pub const LATEST: Self = Self(9);
     /// Logs and snapshots have the holds of long scans.
     pub const RANGE_HOLDS: Self = Self(9);
+    /// Leaders answer whether a dropped keyspace still takes part in a transaction.
+    pub const SAFE_PURGES: Self = Self(9);
 
     /// The level with this number, as messages have it. 0 stands for a field that was left out, which means the first
     /// level.

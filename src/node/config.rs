@@ -161,7 +161,8 @@ define_settings! {
         #[setting("merge_after_ms", allowed = bounds::MERGE_AFTER_MS_MIN..=u64::MAX)]
         merge_after_ms: u64 = MERGE_AFTER_MS_DEFAULT,
 
-        /// Silences the warning of a node that accepts plain connections from other machines. It changes nothing else.
+        /// Lets the node serve other machines without certificates. In an open cluster, they then need no token, and may do
+        /// everything.
         #[setting("insecure", flag = "insecure", value = "true|false")]
         insecure: bool = false,
 
@@ -500,6 +501,7 @@ mod tests {
     fn all_errors_are_reported_at_once() {
         let config = NodeConfig {
             listen: "0.0.0.0:7170".parse().unwrap(),
+            insecure: true,
             join: vec!["nowhere".into(), "n1:7170".into()],
             weight: f64::NAN,
             deadline_default_ms: 0,

@@ -138,6 +138,7 @@ pub use reshape::survey::{RecoverySource, Survey, survey_partition};
 pub use saved_map::SaveMap;
 pub use soft_state::PlannerSettings;
 pub use upgrade::{Upgrade, raise_feature_level};
+pub use upkeep::dropped::unfinished::wait_for_transactions;
 pub use upkeep::expiry::write_empty_entry;
 pub use upkeep::load_reports::{decisions_since, query_driver};
 pub use upkeep::news::{tell_leases_ended, wait_for_quota_use};
@@ -179,6 +180,8 @@ impl Node {
         node.endpoint.register(Kind::MapRelay, Arc::new(maps::offer::RelayService(Weak::clone(&weak))));
         node.endpoint.register(Kind::LeaderNotice, Arc::new(leadership::leaders::LeaderService(Weak::clone(&weak))));
         node.endpoint.register(Kind::Ping, Arc::new(peers::liveness::PingService(node.liveness.clone())));
+        node.endpoint
+            .register(Kind::Unfinished, Arc::new(upkeep::dropped::unfinished::UnfinishedService(Weak::clone(&weak))));
         node.endpoint.register(Kind::SplitPoint, Arc::new(reshape::split::SplitPointService(Weak::clone(&weak))));
         node.endpoint.register(Kind::MergeState, Arc::new(reshape::merge::MergeStateService(Weak::clone(&weak))));
         node.endpoint.register(Kind::Survey, Arc::new(reshape::questions::SurveyService(Weak::clone(&weak))));

@@ -114,11 +114,13 @@ pub enum Kind {
     Digests = 33,
     /// Asks a node to check all its data now, and how far it has come.
     Verify = 34,
+    /// Asks the leader of a dropped partition whether its transactions have ended.
+    Unfinished = 35,
 }
 
 impl Kind {
     /// Every kind.
-    pub const ALL: [Self; 33] = [
+    pub const ALL: [Self; 34] = [
         Self::Ping,
         Self::RaftAppend,
         Self::RaftVote,
@@ -152,6 +154,7 @@ impl Kind {
         Self::MapRelay,
         Self::Digests,
         Self::Verify,
+        Self::Unfinished,
     ];
 
     /// The usual lane of this kind.

@@ -13,7 +13,7 @@ use std::{fs, path::Path, process::Command};
 
 const EXAMPLE_HEADER: &str = "\
 # All settings of a node with their defaults. docs/operate/configuration.md lists them with their flags and variables.
-# Check a changed file with: meridian start --config FILE --check
+# Check a changed file with: meridian start --config FILE --tls FOLDER --check
 ";
 
 fn read(path: &str) -> String {

@@ -27,6 +27,11 @@ fn every_start_command_of_the_last_release_is_accepted() {
         }
         command.args(words.split(' ').map(with_paths));
         let output = command.arg("--check").output().unwrap();
+
+        // The release notes have this step for nodes that serve other machines without certificates.
+        let is_open = line.contains("0.0.0.0:") && !line.contains("TLS") && !line.contains("INSECURE=true");
+        assert_eq!(String::from_utf8_lossy(&output.stderr).contains("with --insecure"), is_open, "{line}");
+        let output = if is_open { command.arg("--insecure").output().unwrap() } else { output };
         assert!(output.status.success(), "{line}: {}", String::from_utf8_lossy(&output.stderr));
     }
 }

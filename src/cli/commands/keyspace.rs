@@ -55,11 +55,14 @@ pub enum Command {
         #[arg(short, long)]
         yes: bool,
         /// Delete the rows at once, also those of earlier drops of this name; this cannot be undone
-        #[arg(long)]
+        #[arg(long, group = "for_good")]
         now: bool,
         /// Delete only the dropped keyspaces that had this name, for good; a keyspace that has the name now stays
-        #[arg(long, conflicts_with = "now")]
+        #[arg(long, group = "for_good")]
         dropped: bool,
+        /// Delete the rows although a partition has no quorum; this can undo its last transactions in other keyspaces
+        #[arg(long, requires = "for_good")]
+        accept_data_loss: bool,
     },
     /// Bring back the keyspace of this name that was dropped last
     Restore {
@@ -211,9 +214,11 @@ pub async fn run(command: Command, options: &Options, output: &mut Output) -> Re
         Command::List { dropped: true } => list_dropped(options, output).await,
         Command::Show { name } => show(name.unwrap_or_else(|| options.keyspace.clone()), options, output).await,
         Command::Quota(args) => quota::run(&args, false, &Remote::connect(options).await?, output).await,
-        Command::Drop { name, yes, dropped: true, .. } => purge(&name, yes, options, output).await,
-        Command::Drop { name, yes, now, dropped: false } => {
-            drop(v1::DropKeyspaceRequest { name, now }, yes, options, output).await
+        Command::Drop { name, yes, dropped: true, accept_data_loss, .. } => {
+            purge(v1::PurgeKeyspaceRequest { name, accept_data_loss }, yes, options, output).await
+        }
+        Command::Drop { name, yes, now, dropped: false, accept_data_loss } => {
+            drop(v1::DropKeyspaceRequest { name, now }, (yes, accept_data_loss), options, output).await
         }
         Command::Restore { name, new_name } => restore(&name, &new_name.unwrap_or_default(), options, output).await,
         Command::AcceptLoss { name } => accept_loss(&name, options, output).await,
@@ -237,7 +242,7 @@ async fn accept_loss(name: &str, options: &Options, output: &mut Output) -> Resu
 
 async fn drop(
     request: v1::DropKeyspaceRequest,
-    yes: bool,
+    (yes, accept_data_loss): (bool, bool),
     options: &Options,
     output: &mut Output,
 ) -> Result<(), Failure> {
@@ -247,8 +252,14 @@ async fn drop(
         confirm_drop(&request, earlier.as_deref(), &remote, options).await?;
     }
 
-    let v1::DropKeyspaceReply { dropped, kept_until_unix_ms } = remote.drop_keyspace(request).await?;
-    let kept_until = (kept_until_unix_ms > 0).then(|| utc_text(kept_until_unix_ms));
+    let request = v1::DropKeyspaceRequest { now: now && !accept_data_loss, ..request };
+    let v1::DropKeyspaceReply { mut dropped, kept_until_unix_ms } = remote.drop_keyspace(request).await?;
+    if accept_data_loss {
+        let purge = v1::PurgeKeyspaceRequest { name: name.clone(), accept_data_loss };
+        dropped |= remote.client().admin().purge_keyspace_with(purge).await? > 0;
+    }
+
+    let kept_until = (kept_until_unix_ms > 0 && !now).then(|| utc_text(kept_until_unix_ms));
     match output.format {
         Format::Json => output.json(&json!({ "dropped": dropped, "keyspace": name, "kept_until": kept_until }))?,
         Format::Table if dropped => {
@@ -270,7 +281,13 @@ async fn drop(
 }
 
 /// Deletes the dropped keyspaces that had this name.
-async fn purge(name: &str, yes: bool, options: &Options, output: &mut Output) -> Result<(), Failure> {
+async fn purge(
+    request: v1::PurgeKeyspaceRequest,
+    yes: bool,
+    options: &Options,
+    output: &mut Output,
+) -> Result<(), Failure> {
+    let name = &request.name.clone();
     let remote = Remote::connect(options).await?;
     if !yes
         && can_ask()
@@ -278,7 +295,7 @@ async fn purge(name: &str, yes: bool, options: &Options, output: &mut Output) ->
     {
         confirm(&format!("this deletes {earlier} for good")).await?;
     }
-    let purged = remote.client().admin().purge_keyspace(name).await?;
+    let purged = remote.client().admin().purge_keyspace_with(request).await?;
     match output.format {
         Format::Json => output.json(&json!({ "dropped": purged > 0, "keyspace": name, "purged": purged }))?,
         Format::Table if purged == 1 => output.line(&format!("deleted the dropped keyspace {name}"))?,

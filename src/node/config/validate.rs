@@ -104,6 +104,20 @@ impl NodeConfig {
         let is_same = self.listen.port() != 0 && self.http == self.listen;
         errors.require_with("http", &["listen"], !is_same, || format!("{} is the address of `listen` too", self.http));
         self.check_etcd(errors);
+        self.check_openness(errors);
+    }
+
+    fn check_openness(&self, errors: &mut Errors<'_>) {
+        let mut addresses = std::iter::once(self.listen).chain(self.etcd_listen.iter().map(|port| port.address));
+        let open = addresses.find(|address| !address.ip().to_canonical().is_loopback());
+        let is_meant = open.is_none() || self.insecure || self.tls_dir.is_some();
+        errors.require_with("tls.dir", &["insecure"], is_meant, || {
+            format!(
+                "is not set, so everybody who can connect to {} could read and change all rows; name certificates with \
+                 --tls (`meridian docs security`), or accept that with --insecure",
+                open.unwrap_or(self.listen)
+            )
+        });
     }
 
     fn check_etcd(&self, errors: &mut Errors<'_>) {

@@ -44,7 +44,7 @@ use meridian_base::{
 use meridian_client::{query, user_token};
 use meridian_node::Node;
 use meridian_placement::{
-    access::{ALL, ANONYMOUS, Account, Grant, Keys, Right, TokenFault, User},
+    access::{ALL, ANONYMOUS, Account, Grant, Keys, Right, TokenFault, User, joined},
     is_etcd_store, is_internal,
 };
 use meridian_proto::{
@@ -144,6 +144,8 @@ struct Validity {
 pub(super) struct Sender {
     proof: Proof,
     from: Option<SocketAddr>,
+    /// The sender is on this machine, or the node is `insecure`. Only then does an open cluster need no token.
+    is_trusted: bool,
     rights: Rights,
     valid: Validity,
 }
@@ -218,8 +220,9 @@ impl Sender {
 
     /// The sender with this proof, with the rights that they have now.
     fn look_up(process: &Process, proof: Proof, from: Option<SocketAddr>) -> Self {
-        let (rights, valid) = process.rights(&proof);
-        Self { proof, from, rights, valid }
+        let is_trusted = process.config.insecure || from.is_none_or(|from| from.ip().to_canonical().is_loopback());
+        let (rights, valid) = process.rights(&proof, is_trusted);
+        Self { proof, from, is_trusted, rights, valid }
     }
 
     /// Whether the sender may know of this keyspace.
@@ -243,6 +246,17 @@ impl Sender {
     /// Whether the sender may read all rows of this keyspace.
     pub(super) fn reads_all(&self, keyspace: &str) -> bool {
         self.has_on_all(Right::Read, keyspace)
+    }
+
+    /// The keys of this keyspace that the sender may read, in order and without overlap.
+    pub(super) fn readable_keys(&self, keyspace: &str) -> Vec<Span> {
+        match &self.rights {
+            Rights::Everything => vec![Span::all()],
+            Rights::Of(account) => {
+                joined(account.user.all_grants().filter(|one| one.is_for(keyspace)).map(Grant::span))
+            }
+            Rights::Unknown | Rights::Refused(_) => Vec::new(),
+        }
     }
 
     /// Whether the sender has a right on all rows of this keyspace.
@@ -276,6 +290,7 @@ impl Process {
         let need = need_of(path).unwrap_or(Need::Everything);
         let allowed = match (need, &sender.rights) {
             (Need::Certificate, _) if is_encrypted => Err(needs_certificate(path)),
+            (Need::Certificate, Rights::Refused(error)) if sender.is_anonymous() => Err((**error).clone()),
             (Need::Nothing | Need::Certificate, _) => return Ok(sender),
             (_, Rights::Unknown | Rights::Everything) | (Need::User, Rights::Of(_)) => Ok(()),
             (_, Rights::Refused(error)) => Err((**error).clone()),
@@ -342,12 +357,12 @@ impl Process {
     }
 
     /// What somebody with this proof may do now.
-    fn rights(&self, proof: &Proof) -> (Rights, Validity) {
+    fn rights(&self, proof: &Proof, is_trusted: bool) -> (Rights, Validity) {
         if let Proof::Certificate = proof {
             return (Rights::Everything, Validity::default());
         }
         match &*self.running.load() {
-            Some(running) => rights_on(running.responder.node(), proof),
+            Some(running) => rights_on(running.responder.node(), proof, is_trusted),
             None => (Rights::Unknown, Validity::default()),
         }
     }
@@ -471,7 +486,7 @@ impl Process {
     /// # Errors
     /// `UNAUTHENTICATED`, or `UNREACHABLE`: the client should connect again.
     pub(super) fn check_unchanged(&self, sender: &Sender) -> Result<(), Error> {
-        match (&sender.rights, self.rights(&sender.proof).0) {
+        match (&sender.rights, self.rights(&sender.proof, sender.is_trusted).0) {
             (Rights::Everything, Rights::Everything) => Ok(()),
             (Rights::Of(then), Rights::Of(now)) if *then == now => Ok(()),
             (_, Rights::Refused(error)) => Err(self.refuse(sender, *error, false)),
@@ -496,7 +511,7 @@ impl Process {
 }
 
 /// What somebody with this proof may do now, by the map of this node.
-fn rights_on(node: &Node, proof: &Proof) -> (Rights, Validity) {
+fn rights_on(node: &Node, proof: &Proof, is_trusted: bool) -> (Rights, Validity) {
     let map = node.routing().look();
     let users = map.users();
     let valid = Validity { users: users.version(), expires_ms: 0 };
@@ -505,6 +520,9 @@ fn rights_on(node: &Node, proof: &Proof) -> (Rights, Validity) {
         Proof::Token(id, sha256) => users.authenticate(id, sha256, node.clock().wall_ms()),
         Proof::Damaged => return (Rights::Refused(Box::new(damaged_token())), valid),
         Proof::User(name) => return (etcd::rights_of_certificate(users, name), valid),
+        Proof::Nothing if !is_trusted && users.account(ANONYMOUS).is_none() => {
+            return (Rights::Refused(Box::new(needs_token_from_afar())), valid);
+        }
         Proof::Nothing if users.is_open() => return (Rights::Everything, valid),
         Proof::Nothing => {
             match users.account(ANONYMOUS).filter(|anonymous| anonymous.user.all_grants().next().is_some()) {
@@ -566,6 +584,11 @@ fn denied(account: &Account, what: &str) -> Error {
 fn needs_token() -> Error {
     let message = "this cluster needs a token: name its file in MERIDIAN_TOKEN_FILE (in programs: token_file), or send it in the header `authorization`";
     Error::new(ErrorKind::Unauthenticated, message)
+}
+
+fn needs_token_from_afar() -> Error {
+    let next = "give the program a token, or run `meridian user set anonymous` with its grants, or start the nodes with --insecure";
+    Error::new(ErrorKind::Unauthenticated, "other machines need a token").with("next", next)
 }
 
 fn damaged_token() -> Error {

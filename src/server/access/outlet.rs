@@ -111,7 +111,7 @@ impl Outlet<'_> {
 
     #[cold]
     fn check_changed_rights(self, node: &Node, is_write: bool) -> Result<(), Error> {
-        let error = match rights_on(node, &self.sender.proof).0 {
+        let error = match rights_on(node, &self.sender.proof, self.sender.is_trusted).0 {
             super::Rights::Refused(error) => self.process.refuse(self.sender, *error, false),
             now if now.include(&self.sender.rights) => return Ok(()),
             _ => {

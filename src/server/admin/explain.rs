@@ -4,11 +4,11 @@ use super::findings;
 use crate::{
     Process,
     access::Sender,
-    topology::{keyspace_to_pb, partition_to_pb},
+    topology::{bounds::shown_span, keyspace_to_pb, partition_to_pb},
 };
 use meridian_base::{
     error::{Error, ErrorKind},
-    key::{NodeId, PartitionId},
+    key::{NodeId, PartitionId, Span},
 };
 use meridian_node::{self as node, Node, ROW_BYTES, query_driver};
 use meridian_placement::{
@@ -49,9 +49,9 @@ fn status(view: &View<'_>, partition: &placement::Partition, load: Option<Partit
 }
 
 /// A partition for users. A leader that is out of contact or has lost its quorum is none.
-fn shown(node: &Node, view: &View<'_>, partition: &placement::Partition) -> v1::Partition {
+fn shown(node: &Node, view: &View<'_>, partition: &placement::Partition, span: Span) -> v1::Partition {
     let leader = view.working_leader(partition).map_or(0, |leader| leader.0);
-    v1::Partition { leader, ..partition_to_pb(partition, node.routing()) }
+    v1::Partition { leader, ..partition_to_pb(partition, span, node.routing()) }
 }
 
 /// A keyspace, its partitions in order with their state and load, and the failures that it tolerates now.
@@ -59,14 +59,18 @@ pub(crate) async fn keyspace(
     node: &Node,
     map: &placement::Map,
     keyspace: &placement::Keyspace,
+    sender: &Sender,
 ) -> v1::GetKeyspaceReply {
     let loads_of = map.partitions_of(keyspace.id).map(|partition| partition.id).collect();
     let reply = query_driver(node, &ExplainQuery { loads_of, decisions_of: None }).await.unwrap_or_default();
     let loads: BTreeMap<PartitionId, PartitionLoad> = reply.loads.into_iter().collect();
     let (facts, nobody) = (node::facts(node, map), BTreeSet::new());
     let view = View::new(map, &facts, &nobody);
-    let describe = |one| (shown(node, &view, one), status(&view, one, loads.get(&one.id).copied()));
-    let (partitions, statuses) = map.partitions_of(keyspace.id).map(describe).unzip();
+    let describe = |one| {
+        let span = shown_span(sender, map, one)?;
+        Some((shown(node, &view, one, span), status(&view, one, loads.get(&one.id).copied())))
+    };
+    let (partitions, statuses) = map.partitions_of(keyspace.id).filter_map(describe).unzip();
     let (strong, eventual) = view.failures_tolerated(map.partitions_of(keyspace.id));
     let led_in_zone = map.partitions_of(keyspace.id).filter(|one| diagnosis::is_led_in_zone(&view, one));
     v1::GetKeyspaceReply {
@@ -84,7 +88,7 @@ pub(crate) async fn keyspace(
 pub(crate) async fn partition(
     node: &Node,
     id: PartitionId,
-    shows_keys: bool,
+    (sender, shows_keys): (&Sender, bool),
 ) -> Result<v1::ExplainPartitionReply, Error> {
     let map = node.routing().map();
     let partition = map.partition(id).ok_or_else(|| {
@@ -97,11 +101,15 @@ pub(crate) async fn partition(
     let reply = reply.unwrap_or_default();
     let (facts, nobody) = (node::facts(node, &map), BTreeSet::new());
     let view = View::new(&map, &facts, &nobody);
+
+    // The key of a split that is under way is a bound, too.
+    let span = shown_span(sender, &map, partition).unwrap_or_else(Span::all);
+    let told = placement::Partition { split: partition.split.clone().filter(|_| shows_keys), ..partition.clone() };
     Ok(v1::ExplainPartitionReply {
-        partition: Some(shown(node, &view, partition)),
+        partition: Some(shown(node, &view, partition, span)),
         keyspace: map.keyspaces().get(&partition.keyspace).map(|keyspace| keyspace.name.clone()).unwrap_or_default(),
         status: Some(status(&view, partition, reply.loads.first().map(|(_, load)| *load))),
-        findings: [diagnosis::explain(&view, partition), locks].concat(),
+        findings: [diagnosis::explain(&view, &told), locks].concat(),
         decisions: reply.decisions.into_iter().map(entry_to_pb).collect(),
         driver_answered,
     })

@@ -163,10 +163,10 @@ impl AdminService {
         })
     }
 
-    async fn keyspace(&self, name: &str) -> Result<v1::GetKeyspaceReply, Error> {
+    async fn keyspace(&self, sender: &Sender, name: &str) -> Result<v1::GetKeyspaceReply, Error> {
         let node = self.node()?;
         let (map, keyspace) = find_keyspace(&node, name).await?;
-        check_whole(explain::keyspace(&node, &map, &keyspace).await)
+        check_whole(explain::keyspace(&node, &map, &keyspace, sender).await)
     }
 }
 
@@ -278,7 +278,7 @@ impl AdminService {
     ) -> Result<Response<v1::GetKeyspaceReply>, Status> {
         let (sender, name) = (Sender::of(&request), request.into_inner().name);
         self.0.check_sees(&sender, &name).map_err(|error| status_of(&error))?;
-        respond(self.keyspace(&name).await)
+        respond(self.keyspace(&sender, &name).await)
     }
 
     async fn split_partition(
@@ -343,7 +343,7 @@ impl AdminService {
         let keyspace = self.0.check_partition(&sender, id.0, Right::Read).map_err(|error| status_of(&error))?;
         let explanation = async {
             let node = self.node()?;
-            explain::partition(&node, id, sender.reads_all(&keyspace)).await
+            explain::partition(&node, id, (&sender, sender.reads_all(&keyspace))).await
         };
         respond(explanation.await)
     }
@@ -447,7 +447,7 @@ impl AdminService {
         request: Request<v1::PurgeKeyspaceRequest>,
     ) -> Result<Response<v1::PurgeKeyspaceReply>, Status> {
         let (sender, deadline, name) = (Sender::of(&request), deadline_of(&request), &request.get_ref().name);
-        let purge = async { dropped::purge(&*self.node()?, name, deadline).await };
+        let purge = async { dropped::purge(&*self.node()?, request.get_ref(), deadline).await };
         self.0
             .change(
                 &sender,

@@ -55,7 +55,11 @@ pub(super) async fn report(
             let is_shown = !target.is_empty() && check_word("target", &target).is_ok();
             let target = if is_shown { target } else { ANY_TARGET.to_owned() };
             let source = Some(Source { target, backup, version, keyspace });
-            Some(Marking::Lacks(Incomplete { parts: vec![part], is_usable, source, ..Incomplete::default() }))
+
+            // Any mark closes a store of etcd's API to its clients.
+            let parts = Part::bounded(vec![part]);
+            let closed = if is_usable || is_etcd_store(&request.keyspace) { Vec::new() } else { parts.clone() };
+            Some(Marking::Lacks(Incomplete { parts, closed, is_usable, source, ..Incomplete::default() }))
         }
         (None, Some(v1::RestoreEnd { unix_ms, lost }), false) => {
             let lost = Part::bounded(lost.into_iter().map(part_of).collect::<Result<_, _>>()?);
@@ -123,7 +127,8 @@ fn finding(map: &Map, sender: &Sender, name: &str, mark: &Incomplete) -> Finding
         details = format!("Unless a restore is running, run `{commands}`. To go on without the rows, run {accept}");
     }
     let level = if is_closed { diagnosis::Level::Outage } else { diagnosis::Level::Warning };
-    let effect = if is_etcd_store(name) { "this store refuses calls" } else { "their partitions refuse calls" };
+    let effect =
+        if is_etcd_store(name) { "this store refuses calls" } else { "the partitions that lack rows refuse calls" };
     let what = if is_closed { format!("{cause}, so {effect}") } else { cause };
     Kind::KeyspaceIncomplete.finding(what, "", details).at(level)
 }

@@ -132,7 +132,7 @@ impl View {
             let hash = hasher.finish();
             if self.partitions.get(&id.0) != Some(&hash) {
                 let nodes: Vec<u64> = partition.members.iter().map(|member| member.node.0).collect();
-                let start = position(keyspace, &partition.span.start);
+                let start = position(keyspace, &seen.bound(keyspace, &partition.span.start));
                 set.push(json!([id.0, keyspace.id.0, leader, nodes, bytes, rows, start, partition.is_stable()]));
             }
             hashes.insert(id.0, hash);
@@ -173,6 +173,8 @@ impl View {
                 let next = self.bands.len();
                 let number = *self.bands.entry(Arc::clone(&cell.band)).or_insert_with(|| {
                     let Band { start, end, partition, partitions, .. } = &*cell.band;
+                    let start = &seen.bound(keyspace, start);
+                    let end = end.as_ref().map(|end| seen.bound(keyspace, end));
                     let end_shown = end.as_ref().map(|end| position(keyspace, end));
                     let end = end.as_ref().map(|end| text::hex(end));
                     bands.push(json!([
@@ -204,7 +206,8 @@ impl View {
         let last = std::mem::replace(&mut self.changes, history.changes.last());
         let change = |one: &ChangeMessage| {
             let keyspace = seen.keyspaces.iter().find(|keyspace| keyspace.id.0 == one.keyspace)?;
-            let (start, at) = (text::hex(&one.start), position(keyspace, &one.start));
+            let bound = seen.bound(keyspace, &one.start);
+            let (start, at) = (text::hex(&bound), position(keyspace, &bound));
             Some(json!({
                 "ms": one.wall_ms, "kind": one.kind, "partition": one.partition, "keyspace": keyspace.name, "start": start,
                 "at": at, "what": one.what,
@@ -239,6 +242,7 @@ struct Seen<'a> {
     /// Ordered by name.
     keyspaces: Vec<&'a placement::Keyspace>,
     is_everything: bool,
+    sender: Sender,
 }
 
 impl<'a> Seen<'a> {
@@ -247,7 +251,13 @@ impl<'a> Seen<'a> {
         let mut keyspaces: Vec<_> = all().filter(|keyspace| sender.sees(&keyspace.name)).collect();
         // The pages open on the first keyspace. By its name, `_etcd` would be that one.
         keyspaces.sort_by_key(|&keyspace| (placement::is_etcd_store(&keyspace.name), &keyspace.name));
-        Self { is_everything: sender.sees(placement::access::ALL), keyspaces }
+        Self { is_everything: sender.sees(placement::access::ALL), keyspaces, sender: sender.clone() }
+    }
+
+    /// The bound of a partition, or the nearest key that the user may know.
+    fn bound(&self, keyspace: &placement::Keyspace, bound: &bytes::Bytes) -> bytes::Bytes {
+        let shown = crate::topology::bounds::ShownBounds::of(&self.sender, keyspace);
+        shown.bound(bound).unwrap_or_else(|| shown.end())
     }
 }
 

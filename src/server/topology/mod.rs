@@ -1,5 +1,6 @@
 //! The `Topology` service: the map of nodes, keyspaces and partitions, and every change of it.
 
+pub(crate) mod bounds;
 mod leaders;
 pub(crate) mod partitions;
 
@@ -55,8 +56,10 @@ impl TopologyService {
             (map, vec![keyspace])
         };
 
-        let partitions =
-            keyspaces.iter().flat_map(|keyspace| map.partitions_of(keyspace.id)).map(|p| partition_to_pb(p, routing));
+        let partitions = keyspaces
+            .iter()
+            .flat_map(|keyspace| map.partitions_of(keyspace.id))
+            .filter_map(|one| shown_partition(sender, &map, one, routing));
         let reply = v1::ListPartitionsReply {
             map_version: map.version(),
             keyspaces: keyspaces.iter().map(|keyspace| keyspace_to_pb(keyspace, &map)).collect(),
@@ -71,8 +74,16 @@ impl TopologyService {
         let routing = running.responder.node().routing();
         let (map, keyspace) = find_keyspace(running.responder.node(), query::keyspace_name(&request.keyspace)).await?;
         let key = Rules::new(&keyspace, running.responder.limits()).key(request.key)?;
-        let partition = map.locate(keyspace.id, &key::position(keyspace.layout, &key));
-        Ok(v1::LocateReply { partition: partition.map(|partition| partition_to_pb(partition, routing)) })
+
+        // With the answers for other keys, a user could search for the bounds between them.
+        let position = key::position(keyspace.layout, &key);
+        let shown = bounds::ShownBounds::of(sender, &keyspace);
+        let is_there = |one: &&placement::Partition| shown.span(&one.span).is_some_and(|span| span.contains(&position));
+        let partition = match sender.reads_all(&keyspace.name) {
+            true => map.locate(keyspace.id, &position),
+            false => map.partitions_of(keyspace.id).find(is_there),
+        };
+        Ok(v1::LocateReply { partition: partition.and_then(|one| shown_partition(sender, &map, one, routing)) })
     }
 
     async fn leaders(&self, sender: &Sender, request: &v1::ListLeadersRequest) -> Result<v1::ListLeadersReply, Error> {
@@ -81,7 +92,7 @@ impl TopologyService {
         let running = self.0.running()?;
         let here = running.responder.node();
         let (map, keyspace) = find_keyspace(here, name).await?;
-        Ok(leaders::of_keyspace(here, &map, &keyspace))
+        Ok(leaders::of_keyspace(here, &map, &keyspace, &bounds::ShownBounds::of(sender, &keyspace)))
     }
 
     fn endpoints(&self) -> Result<v1::ListEndpointsReply, Error> {
@@ -232,7 +243,7 @@ impl Watcher {
                 .partition_table()
                 .values()
                 .filter(|partition| self.shows(map, partition))
-                .map(|partition| partition_to_pb(partition, routing))
+                .filter_map(|partition| shown_partition(&self.sender, map, partition, routing))
                 .collect(),
             leaders: now.leaders.iter().map(|(id, leader)| leader_to_pb(*id, *leader)).collect(),
             ..v1::TopologyUpdate::default()
@@ -275,7 +286,9 @@ impl Watcher {
         let gone_keyspace =
             |id: &&KeyspaceId| !new.keyspaces().contains_key(id) || is_seen(old, id) && !is_seen(new, id);
         let gone = |id: &&key::PartitionId| {
-            old.partition(**id).is_some() && new.partition(**id).is_none_or(|now| gone_keyspace(&&now.keyspace))
+            let is_hidden = |now: &placement::Partition| bounds::shown_span(&self.sender, new, now).is_none();
+            let is_gone = |now: &placement::Partition| gone_keyspace(&&now.keyspace) || is_hidden(now);
+            old.partition(**id).is_some() && new.partition(**id).is_none_or(is_gone)
         };
         Some(v1::TopologyUpdate {
             map_version: new.version(),
@@ -283,7 +296,7 @@ impl Watcher {
             cluster_id: new.cluster_id().to_owned(),
             nodes: changed_nodes.map(|node| node_to_pb(node, &self.node)).collect(),
             keyspaces: changed_keyspaces.map(|keyspace| keyspace_to_pb(&keyspace, new)).collect(),
-            partitions: changed_partitions.map(|partition| partition_to_pb(partition, routing)).collect(),
+            partitions: changed_partitions.filter_map(|one| shown_partition(&self.sender, new, one, routing)).collect(),
             partitions_removed: ids.iter().filter(gone).map(|id| id.0).collect(),
             keyspaces_removed: keyspaces.iter().filter(gone_keyspace).map(|id| id.0).collect(),
             leaders,
@@ -367,14 +380,24 @@ pub(crate) fn keyspace_to_pb(keyspace: &placement::Keyspace, map: &Map) -> v1::K
     }
 }
 
-pub(crate) fn partition_to_pb(partition: &placement::Partition, routing: &Routing) -> v1::Partition {
+/// A partition with the bounds that the sender may know. `None` if the sender may read none of its keys.
+pub(crate) fn shown_partition(
+    sender: &Sender,
+    map: &Map,
+    partition: &placement::Partition,
+    routing: &Routing,
+) -> Option<v1::Partition> {
+    Some(partition_to_pb(partition, bounds::shown_span(sender, map, partition)?, routing))
+}
+
+pub(crate) fn partition_to_pb(partition: &placement::Partition, span: key::Span, routing: &Routing) -> v1::Partition {
     let leader = routing.leader(partition.id);
     let replica = |replica: &key::Replica| v1::Replica { replica: replica.id.0, node: replica.node.0 };
     v1::Partition {
         id: partition.id.0,
         keyspace: partition.keyspace.0,
-        start: partition.span.start.clone(),
-        end: partition.span.end.clone().unwrap_or_default(),
+        start: span.start,
+        end: span.end.unwrap_or_default(),
         epoch: Some(v1::Epoch { bounds: partition.epoch.bounds, members: partition.epoch.members }),
         replicas: partition.members.iter().map(replica).collect(),
         leader: leader.map_or(0, |leader| leader.node.0),

@@ -256,6 +256,27 @@ async fn ranks_pages_and_folders_need_a_grant_for_the_keys_in_both_prefix_and_ra
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_user_sees_no_bound_outside_of_its_grants() {
+    let _time = virtual_time();
+    let closed = Closed::start(1).await;
+    let token = closed.add("guest", &[(Right::Write, "default", "public/")]).await;
+    let guest = closed.client().token(&token).connect().await.unwrap();
+    let rows = guest.keyspace("default");
+    rows.batch().put("public/a", "1").put("public/z", "2").await.unwrap();
+
+    for at in ["session/secret", "key/secret", "public/m"] {
+        let split = v1::SplitPartitionRequest { keyspace: "default".into(), at: at.into(), ..Default::default() };
+        closed.admin.admin().split_partition(split).await.unwrap();
+        rows.put("public/a", at).await.unwrap();
+        assert_eq!(rows.scan_prefix("public/").await.unwrap().len(), 2);
+    }
+
+    let listed = guest.admin().partitions("default").await.unwrap().partitions;
+    let bounds = Vec::from_iter(listed.iter().map(|one| (&one.start[..], &one.end[..])));
+    assert_eq!(bounds, [(&b""[..], &b"public/m"[..]), (b"public/m", b"")]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn users_reach_only_the_rows_of_their_grants() {
     let _time = virtual_time();
     let closed = Closed::start(1).await;

@@ -277,7 +277,10 @@ impl Spec {
                 bail!("{name} cannot be set: {why}");
             }
         }
-        let layers = Layers { file: Some(("settings".into(), self.settings_of(host))), ..Layers::default() };
+
+        // The unit of systemd names the certificates.
+        let flags = vec![("tls.dir".to_owned(), "/etc/meridian/tls".to_owned())];
+        let layers = Layers { file: Some(("settings".into(), self.settings_of(host))), flags, ..Layers::default() };
         let (config, _) = resolve(&layers)
             .map_err(|errors| anyhow!(Vec::from_iter(errors.iter().map(ToString::to_string)).join("\n  ")))?;
         ensure!(!self.settings.contains_key("name"), "nodes cannot share a name; put it into the settings of one host");

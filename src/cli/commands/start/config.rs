@@ -297,8 +297,11 @@ mod tests {
             let errors = resolve(&layers(file, &[], &[])).unwrap_err();
             errors.into_iter().map(|error| error.setting).collect::<Vec<_>>()
         };
-        assert_eq!(named("listen = '0.0.0.0:7170'\nweight = 0"), ["advertise", "weight"]);
-        assert_eq!(named("zonne = 'a'\nlisten = '0.0.0.0:7170'\nweight = 0"), ["zonne", "advertise", "weight"]);
+        assert_eq!(named("listen = '0.0.0.0:7170'\nweight = 0\ninsecure = true"), ["advertise", "weight"]);
+        assert_eq!(
+            named("zonne = 'a'\nlisten = '0.0.0.0:7170'\nweight = 0\ninsecure = true"),
+            ["zonne", "advertise", "weight"]
+        );
         // 100 ms could be right for the heartbeat that was meant.
         assert_eq!(named("[raft]\nheartbeat_ms = 'soon'\nelection_min_ms = 100"), ["raft.heartbeat_ms"]);
     }
@@ -338,7 +341,7 @@ mod tests {
         let found = warnings(&[("join", "127.0.0.1:7171,n2:7170")]);
         assert!(found.len() == 1 && found[0].contains("127.0.0.1:7170, and n2:7170"), "{found:?}");
         assert!(warnings(&[("join", "127.0.0.1:7171,localhost:7172,[::1]:7173")]).is_empty(), "one machine");
-        assert!(warnings(&[("listen", "10.0.0.1:7170"), ("join", "n2:7170")]).is_empty());
+        assert!(warnings(&[("listen", "10.0.0.1:7170"), ("insecure", "true"), ("join", "n2:7170")]).is_empty());
         assert!(warnings(&[("advertise", "n1:7170"), ("join", "n2:7170")]).is_empty());
     }
 

@@ -21,7 +21,7 @@ use meridian_server as server;
 use meridian_telemetry::{self as telemetry, traces};
 use meridian_tls::Certificates;
 use rustix::{fs::Mode, process::umask};
-use std::{net::SocketAddr, path::PathBuf, sync::Arc};
+use std::{path::PathBuf, sync::Arc};
 use tokio::{
     signal::unix::{SignalKind, signal},
     task::block_in_place,
@@ -180,7 +180,6 @@ pub async fn run(mut args: Start, output: &mut Output) -> Result<(), Failure> {
     umask(Mode::from_raw_mode(0o077));
     server::dedicate_process();
     allocator::fit_to_container();
-    let is_warning_wanted = !config.insecure;
     if let Some(endpoint) = &config.otlp_endpoint {
         let instance = if config.name.is_empty() { config.advertised_at(config.listen) } else { config.name.clone() };
         traces::install(endpoint, config.otlp_share, instance)
@@ -190,9 +189,6 @@ pub async fn run(mut args: Start, output: &mut Output) -> Result<(), Failure> {
     let etcd: String = node.etcd_ports().iter().map(|port| format!(", etcd's API on {port}")).collect();
     announce(&format!("listening on {}, http on {}{etcd}\n", node.address(), node.http_address()));
     if let Some(warning) = crate::profile::warning() {
-        tracing::warn!("{warning}");
-    }
-    if let Some(warning) = open_warning(node.address(), node.accepts_plain()).filter(|_| is_warning_wanted) {
         tracing::warn!("{warning}");
     }
     let mut recovery_asked = node.recovery_asked();
@@ -232,17 +228,6 @@ fn unusable_certificates(config: &NodeConfig) -> Option<String> {
     Certificates::of_node(folder, &config.tls_name, Arc::new(SystemClock)).err()
 }
 
-/// The warning of a node that other machines can use without a certificate.
-fn open_warning(address: SocketAddr, accepts_plain: bool) -> Option<String> {
-    (accepts_plain && !address.ip().is_loopback()).then(|| {
-        format!(
-            "everybody who can connect to {address} can read and change all rows, because this node accepts plain connections; \
-             docs/operate/security.md \
-             (`meridian docs security`) says how to encrypt them, and --insecure silences this warning"
-        )
-    })
-}
-
 /// Ends the process like a crash, because an invariant of Raft or of the log is broken. The other replicas go on.
 pub(super) fn stop_node(broken: &str) -> ! {
     tracing::error!("{broken}; the node stops, so that it acknowledges nothing wrongly. Please report this fault");
@@ -272,10 +257,15 @@ mod tests {
     }
 
     #[test]
-    fn a_node_warns_if_other_machines_can_use_it_plainly() {
-        let warns = |address: &str, accepts_plain| open_warning(address.parse().unwrap(), accepts_plain).is_some();
-        assert!(warns("0.0.0.0:7170", true) && warns("10.0.0.1:7170", true) && warns("[::]:7170", true));
-        assert!(!warns("127.0.0.1:7170", true) && !warns("[::1]:7170", true) && !warns("0.0.0.0:7170", false));
+    fn a_node_serves_other_machines_plainly_only_if_it_is_told_to() {
+        let refusal =
+            |line: &str| Line::parse_from(line.split(' ')).start.node_config().err().map(|why| why.to_string());
+        for open in ["--listen 10.0.0.1:7170", "--listen [::]:7170 --advertise n1:7170", "--etcd-listen 0.0.0.0:2379"] {
+            assert!(refusal(&format!("start {open}")).unwrap().contains("--insecure"), "{open}");
+            assert_eq!(refusal(&format!("start {open} --insecure")), None);
+            assert_eq!(refusal(&format!("start {open} --tls certs")), None);
+        }
+        assert_eq!(refusal("start --listen [::1]:7170 --etcd-listen 127.0.0.1:2379 --http 0.0.0.0:7270"), None);
     }
 
     #[test]

@@ -5,7 +5,10 @@
 //! | the leader of the placement driver | their time is over, or the cluster has three quarters of the keyspaces or partitions that it can have |
 //! | a node with a replica of one | rows leave less than a sixteenth of its memory, or its memory or disk stays full although the logs have shrunk |
 //!
-//! A node purges nothing for the buffers of its clients, and no keyspace that would free next to nothing.
+//! A node purges nothing for the buffers of its clients, and no keyspace that would free next to nothing. An early purge
+//! waits for the keyspace's [transactions](unfinished).
+
+pub(crate) mod unfinished;
 
 use crate::Node;
 use meridian_base::key::KeyspaceId;
@@ -13,6 +16,7 @@ use meridian_env as env;
 use meridian_placement::{Command, Map, diagnosis::Kind, limits};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::time::Instant;
+use unfinished::wait_for_transactions;
 
 /// Pause after a node has asked for a purge: it should see the effect before it asks for the next.
 const PAUSE: Duration = Duration::from_secs(1);
@@ -70,14 +74,18 @@ impl Purger {
 
         self.asked_at = Some(now);
         self.full_since = None;
+        let mut steps = Vec::new();
         for (id, keyspace) in dropped.into_iter().filter(|(id, _)| purged.contains(id)) {
+            steps.push((id, node.now_ms() < keyspace.kept_until_ms));
             self.asked.insert(id, AskedPurge { name: keyspace.name.clone(), needs_room: early == Some(id) });
         }
 
         let node = Arc::clone(node);
         env::spawn(async move {
-            for id in purged {
-                let _seen_in_map = node.driver().execute(&Command::PurgeKeyspace(id), now + PAUSE).await;
+            for (id, is_early) in steps {
+                if !is_early || wait_for_transactions(&node, id, Instant::now() + PAUSE).await.is_ok() {
+                    let _seen_in_map = node.driver().execute(&Command::PurgeKeyspace(id), Instant::now() + PAUSE).await;
+                }
             }
         });
     }
