@@ -488,7 +488,7 @@ impl Map {
         self.partition_table().values().find(is_parent)
     }
 
-    /// Whether a partition has lost all rows, and waits for their restore.
+    /// Whether a partition lacks rows, and waits for their restore.
     #[inline]
     #[must_use]
     pub fn is_closed(&self, partition: &Partition) -> bool {

@@ -21,7 +21,7 @@ pub(super) const ROUTED_BYTES_MAX: u64 = 14 << 20;
 /// The error of a closed partition. Libraries and backups go on to treat it as they did before its recovery.
 #[cold]
 pub(crate) fn rows_lost(id: PartitionId) -> Error {
-    let message = format!("partition {id} has lost all rows, and refuses calls until they are restored");
+    let message = format!("partition {id} lacks rows, and refuses calls until they are restored");
     Error::new(ErrorKind::NoQuorum, message)
         .retry_after(500)
         .with("still_possible", "calls for other partitions")

@@ -49,6 +49,8 @@ fn a_missing_file_costs_only_its_rows_and_an_older_backup_fills_the_range() {
         assert!(said.contains(&format!("all keys of the keyspace logs: {path} is damaged")), "{said}");
     }
     assert_eq!(cluster.ok("kv dump --keyspace part-default"), "order\tpaid\n");
+    refuses(&cluster, "kv dump --keyspace part-logs --deadline 1s", 5, "lacks rows");
+    cluster.ok("keyspace accept-loss part-logs");
     assert_eq!(cluster.ok("kv dump --keyspace part-logs"), "3\tnew\n");
 
     let fill = format!("backup restore {target} --id {older} --missing --keyspace logs --as part-logs");

@@ -148,6 +148,7 @@ fn is_restored_in_part(name: &str) {
         has_values_of(&printed[0]["lost"], &partial.lost, words);
     };
     let values = |keyspace: &str| -> Value {
+        node.ok(&format!("keyspace accept-loss {keyspace}"));
         let rows = json_lines(&node.ok(&format!("kv scan --keyspace {keyspace} -o json")));
         rows.iter().map(|row| (row["key"].as_str().unwrap(), row["value"].clone())).collect()
     };

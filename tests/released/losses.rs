@@ -81,7 +81,7 @@ async fn stays_closed_until_its_restore(name: &str) {
     };
 
     // The recorded map has other addresses, until each node has registered its new one.
-    for (key, expected) in [("z", "newer"), ("a", "has lost all rows")] {
+    for (key, expected) in [("z", "newer"), ("a", "lacks rows")] {
         eventually(PATIENCE, expected, || async {
             let output = get(key);
             assert_ne!(output.status.code(), Some(3), "a lost row must not look like no row");

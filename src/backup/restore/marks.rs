@@ -12,7 +12,7 @@ pub(super) struct Marks<'a> {
     pub(super) cluster: &'a Connected,
     pub(super) manifest: &'a Manifest,
     pub(super) options: &'a RestoreOptions,
-    /// Whether all keyspaces exist, and none is a store that must refuse calls.
+    /// Whether all keyspaces are in use, so that none must refuse calls.
     pub(super) needs_no_driver: bool,
     /// Set if the placement driver has not answered, and the restore goes on without it.
     pub(super) is_driver_away: Cell<bool>,

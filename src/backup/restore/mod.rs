@@ -173,7 +173,7 @@ pub fn restore<'a>(
     })
 }
 
-/// Marks the keyspaces as incomplete. Those in use that only get missing rows back stay usable, and so do plain copies.
+/// Marks the keyspaces as incomplete. Those in use that only get missing rows back stay usable.
 async fn mark_all<'a>(
     cluster: &'a Connected,
     manifest: &'a Manifest,
@@ -186,11 +186,8 @@ async fn mark_all<'a>(
     let mut needs_no_driver = true;
     for (saved, name) in chosen {
         let is_in_use = options.missing && exists(name);
-        let is_usable = match is_etcd_store(name) {
-            true => is_in_use && has_rows(cluster, name).await?,
-            false => is_in_use || *name != saved.shape.name,
-        };
-        needs_no_driver &= exists(name) && (is_usable || !is_etcd_store(name));
+        let is_usable = is_in_use && (!is_etcd_store(name) || has_rows(cluster, name).await?);
+        needs_no_driver &= is_usable;
         planned.push((&saved.shape.name, is_usable));
     }
     // A keyspace that the backup lacks altogether is not created. A client of etcd's API must not create it either.
@@ -258,7 +255,19 @@ async fn check_existing(
             "the keyspace {name} exists with another kind of keys: choose another name with --as"
         )));
     }
-    if options.missing || !has_rows(cluster, name).await? {
+    if options.missing {
+        return Ok(());
+    }
+
+    // Its partitions would refuse the count.
+    let admin = cluster.client.admin();
+    let incomplete = admin.incomplete_keyspaces().await.unwrap_or_default();
+    if !is_etcd_store(name) && incomplete.iter().any(|one| one.name == *name && !one.is_usable) {
+        return Err(BackupError::Usage(format!(
+            "the keyspace {name} is incomplete: add --missing to write the rows that it lacks"
+        )));
+    }
+    if !has_rows(cluster, name).await? {
         return Ok(());
     }
     Err(BackupError::Usage(format!(

@@ -14,7 +14,7 @@ pub struct Incomplete {
     /// The rows that it may lack.
     #[prost(message, repeated, tag = "1")]
     pub parts: Vec<Part>,
-    /// Whether a restore only adds rows to a keyspace in use, or makes a copy. Otherwise backups of the keyspace are
+    /// Whether a restore only adds rows to a keyspace in use. Otherwise backups of the keyspace are
     /// partial, and a store of etcd's API refuses calls.
     #[prost(bool, tag = "2")]
     pub is_usable: bool,
@@ -27,7 +27,7 @@ pub struct Incomplete {
     /// The import of an etcd that has not finished.
     #[prost(message, optional, tag = "5")]
     pub import: Option<ImportSource>,
-    /// From feature level 7 on: those of the rows whose partitions have begun empty. These accept only a restore.
+    /// From feature level 7 on: those of the rows that are not there at all. Their partitions accept only a restore.
     #[prost(message, repeated, tag = "6")]
     pub closed: Vec<Part>,
 }

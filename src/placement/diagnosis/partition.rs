@@ -45,7 +45,7 @@ pub fn explain(view: &View<'_>, partition: &Partition) -> Vec<String> {
     }
     let members: Vec<NodeId> = nodes_of(partition).collect();
     if view.map.is_closed(partition) {
-        found.push("it has lost all rows, and refuses calls until they are restored".to_owned());
+        found.push("it lacks rows, and refuses calls until they are restored".to_owned());
     } else if let Phase::Recovering(from, _) = partition.phase {
         let to = words::nodes(&members);
         found.push(format!("it is being recovered without a quorum: {to} copies the state of {from}"));

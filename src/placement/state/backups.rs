@@ -81,7 +81,10 @@ impl State {
         }
         let marks = &mut self.map.policies_mut().incomplete;
         for (name, parts) in parts {
-            let mark = Marking::Lacks(Incomplete::lost(parts, wall_ms)).applied_to(marks.remove(&name));
+            // Any mark closes a store of etcd's API to its clients.
+            let closed = if crate::map::is_etcd_store(&name) { Vec::new() } else { parts.clone() };
+            let lacks = Marking::Lacks(Incomplete { closed, ..Incomplete::lost(parts, wall_ms) });
+            let mark = lacks.applied_to(marks.remove(&name));
             marks.extend(mark.map(|mark| (name, mark)));
         }
         self.map.policies_mut().last_recovery_version = self.map.version();

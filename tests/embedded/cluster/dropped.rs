@@ -112,3 +112,52 @@ mod real_clock {
         }
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_drop_for_good_undoes_no_write_to_another_keyspace() {
+    let _time = virtual_time();
+    let cluster = Cluster::start_with(3, 3, NodeConfig::default()).await;
+    let client = cluster.client().await;
+    let kept = client.keyspace("default");
+
+    for trial in 0..10 {
+        let name = format!("staging{trial}");
+        create(&client, &name).await;
+        let staging = client.keyspace(&name);
+        staging.put("order", "paid").await.unwrap();
+
+        let moved = client.transaction(async |t| {
+            t.get(&staging, "order").await?;
+            t.delete(&staging, "order");
+            t.put(&kept, name.as_str(), "paid");
+            Ok::<_, meridian::client::Error>(())
+        });
+        moved.await.unwrap();
+        assert!(client.admin().drop_keyspace_now(&name).await.unwrap());
+        assert!(kept.get(name.as_str()).await.unwrap().is_some(), "{name}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_keyspace_refuses_calls_until_its_restore_has_ended() {
+    let _time = virtual_time();
+    let cluster = Cluster::start_with(1, 1, NodeConfig::default()).await;
+    let client = cluster.client().await;
+    let report = |end: &'static str| v1::ReportRestoreRequest {
+        keyspace: "users".into(),
+        part: Some(v1::KeyspacePart { end: end.into(), ..Default::default() }),
+        ..Default::default()
+    };
+    let begins = Some(v1::RestoreBegin { backup: "b".into(), keyspace: "users".into(), ..Default::default() });
+    client.admin().report_restore(v1::ReportRestoreRequest { begins, ..report("") }).await.unwrap();
+    create(&client, "users").await;
+
+    let users = client.keyspace("users");
+    assert!(users.get("anna").await.unwrap_err().message().contains("lacks rows"));
+    users.put("anna", "newcomer").if_absent().await.unwrap_err();
+
+    let ended = Some(v1::RestoreEnd::default());
+    client.admin().report_restore(v1::ReportRestoreRequest { ended, ..report("m") }).await.unwrap();
+    assert!(users.get("anna").await.unwrap().is_none());
+    users.count(..).await.unwrap_err();
+}

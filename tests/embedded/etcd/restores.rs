@@ -220,7 +220,11 @@ async fn a_copy_has_the_large_rows_of_the_store_or_names_them() {
         assert!(error.message.contains(part), "{error}");
     }
     assert!(error.message.contains("large\" of") || error.message.contains("zzz"), "{error}");
-    let copy = small.client().await.keyspace("copy");
+    let client = small.client().await;
+    let copy = client.keyspace("copy");
+    assert!(copy.get("large").await.unwrap_err().message().contains("lacks rows"));
+    let accept = v1::ReportRestoreRequest { keyspace: "copy".into(), accepts_loss: true, ..Default::default() };
+    client.admin().report_restore(accept).await.unwrap();
     for key in ["a", "m", "n", "o"] {
         assert!(copy.get(key).await.unwrap().is_some(), "{key}");
     }

@@ -28,7 +28,7 @@ async fn assert_repaired(fleet: &Fleet) {
 
 fn assert_closed(fleet: &Fleet, line: &str) {
     let said = run(fleet, &format!("{line} --deadline 30s")).unwrap_err();
-    assert!(said.contains("has lost all rows"), "{line}: {said}");
+    assert!(said.contains("lacks rows"), "{line}: {said}");
 }
 
 #[tokio::test]

@@ -169,7 +169,7 @@ fn the_doctor_leads_out_of_a_split_whose_rows_were_purged_too_early() {
             let child = outages(&world).await.iter().find_map(advised_recovery).expect("advice");
             recover(&world, child).await.expect("recovered");
             let error = has_row(&world, via, "z").await.expect_err("lost rows do not look like no rows");
-            assert!(error.message.contains("has lost all rows"), "{error}");
+            assert!(error.message.contains("lacks rows"), "{error}");
             assert!(error.metadata.iter().all(|(_, fact)| fact != "EVENTUAL reads"), "{error:?}");
             assert!(has_row(&world, via, "a").await.expect("read"));
         });

@@ -21,7 +21,6 @@ use meridian_backup::{
 };
 use meridian_base::key::{KeyKind, Layout, Span, position_of_token};
 use meridian_client::query::span_of_range;
-use meridian_server::is_etcd_store;
 use serde_json::json;
 
 /// Restore a backup.
@@ -91,7 +90,8 @@ async fn note_incomplete(cluster: &Connected, restored: &[Restored], has_losses:
     let incomplete = cluster.client.admin().incomplete_keyspaces().await.unwrap_or_default();
     for keyspace in incomplete.iter().filter(|keyspace| restored.iter().any(|done| done.keyspace == keyspace.name)) {
         let name = &keyspace.name;
-        let state = if is_etcd_store(name) && !keyspace.is_usable { "refuses calls" } else { "counts as incomplete" };
+        let state =
+            if !keyspace.is_usable { "refuses calls for the rows that it lacks" } else { "counts as incomplete" };
         print_message(&match has_losses {
             true => {
                 format!("note: {name} {state} until it has the rest, or until `meridian keyspace accept-loss {name}`")
