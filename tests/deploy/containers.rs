@@ -250,10 +250,13 @@ fn the_image_copies_every_file_that_its_build_needs() {
 fn the_image_has_a_compiler_that_is_new_enough_and_starts_a_node() {
     let needed = env!("CARGO_PKG_RUST_VERSION");
     assert!(read("deploy/Dockerfile").contains(&format!("FROM rust:{needed}-slim AS build\n")), "Rust {needed}");
-    let checked = Command::new(env!("CARGO_BIN_EXE_meridian"))
-        .args(image_command())
-        .args(["--advertise", "n1:7170", "--check"])
-        .output()
-        .unwrap();
+
+    let check = |flags: &[&str]| {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_meridian"));
+        command.args(image_command()).args(["--advertise", "n1:7170", "--check"]).args(flags).output().unwrap()
+    };
+    let refused = check(&[]);
+    assert!(!refused.status.success() && String::from_utf8_lossy(&refused.stderr).contains("insecure"), "{refused:?}");
+    let checked = check(&["--insecure"]);
     assert!(checked.status.success(), "{}", String::from_utf8_lossy(&checked.stderr));
 }

@@ -4,7 +4,7 @@
 use super::{
     commands::{has_fields_of, json_lines, stdout_of},
     etcd_json,
-    fleet::{PATIENCE, eventually},
+    fleet::{PATIENCE, eventually, meridian},
 };
 use serde::Deserialize;
 use serde_json::{Deserializer, Value, json};
@@ -179,7 +179,11 @@ pub(crate) async fn imports_are_as_before(facts: &Imports, endpoints: &str, etcd
     assert!(revision.as_str().unwrap().parse::<u64>().unwrap() > facts.dropped.revision, "no revision is used twice");
 
     let import = format!("etcd import http://{etcd_address} --store again --idle 0s -o json");
-    has_fields_of(&json_lines(&stdout_of(&import, endpoints))[0], &facts.import, "etcd import");
+    let mut command = meridian();
+    command.args(import.split(' ')).args(["--endpoints", endpoints]).env("MERIDIAN_DEADLINE", "30s");
+    let output = command.output().unwrap();
+    assert_eq!(output.status.code(), Some(4), "no client is led to the new store yet: {output:?}");
+    has_fields_of(&json_lines(&String::from_utf8(output.stdout).unwrap())[0], &facts.import, "etcd import");
 }
 
 async fn the_waiter_gets_the_lock(store: &Etcd<'_>) {

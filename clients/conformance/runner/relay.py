@@ -8,7 +8,7 @@ import grpc
 
 from runner.api import channel_to, topology
 
-#: The lowest feature level that Go, TypeScript and Java accept. Rust and Python route by themselves, and accept one less.
+#: The lowest feature level that Go, TypeScript and Java accept. Rust and Python accept one less.
 LEVEL_MIN = 9
 
 

@@ -7,6 +7,8 @@ to make this test pass.
 from pathlib import Path
 
 RELEASED = Path(__file__).parents[3] / "tests/released"
+#: Results that have lost a case. A program that handles the case still compiles.
+NARROWED = {"Keyspace.writeEach(): Promise<(MeridianError | Written)[]>": "Keyspace.writeEach(): Promise<Written[]>"}
 
 
 def test_every_name_and_signature_of_a_release_is_there(packaged, installed):
@@ -16,5 +18,5 @@ def test_every_name_and_signature_of_a_release_is_there(packaged, installed):
     for record in records:
         before = record.read_text().splitlines()
         assert len(before) > 100, "the list is read"
-        gone = [line for line in before if line not in now]
+        gone = [line for line in before if NARROWED.get(line, line) not in now]
         assert not gone, "\n".join([f"release {record.parent.name} had:", *gone])

@@ -436,8 +436,8 @@ async fn requests_that_no_node_accepts_are_refused_before_they_are_sent() {
     assert_eq!(refused(default.batch().put("a", large()).atomic().await.unwrap_err()), ErrorKind::ValueTooLarge);
     let many = (0..10).fold(default.batch(), |batch, n| batch.put(format!("{n}"), vec![7; 1 << 20]));
     assert_eq!(refused(many.atomic().await.unwrap_err()), ErrorKind::BatchTooLarge);
-    let mut single = default.batch().put("b", "c").put("a", large()).await.unwrap();
-    assert_eq!(refused(single.items.remove(1).unwrap_err()), ErrorKind::ValueTooLarge);
+    let failed = default.batch().put("b", "c").put("a", large()).await.unwrap_err();
+    assert_eq!(refused(failed.items::<Bytes>().remove(1).unwrap_err()), ErrorKind::ValueTooLarge);
     assert_eq!(server.requests.load(Ordering::Relaxed), sent + 1, "only the small item of the last batch");
 }
 
