@@ -11,7 +11,7 @@ impl Node {
         self.conditions.update(|own| own.has_etcd_port = Some(has_port));
     }
 
-    /// Notes that a client whose certificate or login names no user has got the default store.
+    /// Notes that a client whose certificate or login names no user has asked for the default store.
     pub fn note_unknown_etcd_name(&self, name: &str) {
         self.conditions.update(|own| own.note_unknown_name(name));
     }

@@ -4,7 +4,10 @@
 //! together is done by the other modules of this folder, whose functions and tasks receive a [`Node`].
 
 use super::{
-    clock::time::{CLOCK_POLL, NodeTime},
+    clock::{
+        ahead::VersionsAhead,
+        time::{CLOCK_POLL, NodeTime},
+    },
     driver_client::DriverClient,
     drops::Drops,
     elections::Elections,
@@ -27,7 +30,11 @@ use super::{
     saved_map::{SaveMap, SavedMap},
     soft_state::{PlannerSettings, SoftState},
 };
-use crate::{config::VerifySettings, damage::Damage, identity::small_files::SmallFiles};
+use crate::{
+    config::VerifySettings,
+    damage::{Damage, doubts::Doubts},
+    identity::small_files::SmallFiles,
+};
 use meridian_base::{
     error::Hint,
     feature::{ClusterLevel, Level},
@@ -173,7 +180,9 @@ impl Node {
         let routing = Arc::new(Routing::of(map));
         let saved_map = SavedMap::new(routing.map(), save_map, scale.small_map_max);
         let conditions = Arc::new(Conditions::new(Arc::clone(&liveness.hearsay)));
-        let (time, admission) = (NodeTime::new(Arc::clone(&clock)), Admission::new(budgets));
+        let time = NodeTime::new(Arc::clone(&clock), VersionsAhead::load(&*raft.storage.engine));
+        let doubts = Doubts::load(&*raft.storage.engine);
+        let admission = Admission::new(budgets);
         let context = PartitionContext {
             time: Arc::clone(&time),
             liveness: liveness.clone(),
@@ -193,7 +202,7 @@ impl Node {
             quotas,
             replicas,
             loading: Loading::new(parts.start),
-            damage: Arc::new(Damage { settings: parts.verify, ..Damage::default() }),
+            damage: Arc::new(Damage { settings: parts.verify, doubts, ..Damage::default() }),
             saved_map,
             drops: Arc::default(),
             map_confirmation: None.into(),
@@ -357,12 +366,20 @@ impl Node {
         self.replicas.partition(id).filter(|here| !here.group().has_wrong_state())
     }
 
-    /// Whether a partition goes on without its replica here, because the disk is full or hangs. Other replicas then answer
-    /// its requests.
+    /// Whether the replica here leaves the requests of its partition to others: it may be wrong, or the disk is full or hangs.
     #[inline]
     #[must_use]
     pub fn is_left_behind(&self, partition: &Partition) -> bool {
-        partition.is_left_behind() || self.liveness.disk_hung_for().is_some() && self.works_elsewhere(partition)
+        self.may_be_wrong(partition)
+            || partition.is_left_behind()
+            || self.liveness.disk_hung_for().is_some() && self.works_elsewhere(partition)
+    }
+
+    /// Whether the replica here has differed from another one, and has not agreed with a majority since.
+    #[inline]
+    #[must_use]
+    pub fn may_be_wrong(&self, partition: &Partition) -> bool {
+        self.damage.doubts.has(|| (partition.id, partition.group().replica().id))
     }
 
     fn works_elsewhere(&self, partition: &Partition) -> bool {

@@ -273,8 +273,14 @@ pub(super) fn pong(node: &Node, id: PartitionId) -> Error {
     Error::new(ErrorKind::NotLeader, "the hint names the leader").hint(node.hint(id))
 }
 
-/// The error of a replica that gets no entries, because the disk of its node is full or hangs.
+/// The error of a replica that may be wrong, or that gets no entries because the disk of its node is full or hangs.
 pub(super) fn left_behind(node: &Node, id: PartitionId) -> Error {
+    if node.partition(id).is_some_and(|here| node.may_be_wrong(&here)) {
+        let message =
+            format!("the replica of {id} on {} differs from another one; see `meridian cluster doctor`", node.id());
+        return Error::new(ErrorKind::NotLeader, message).hint(node.hint(id));
+    }
+
     let fault = if node.liveness().disk_hung_for().is_some() { "hangs or has lost files" } else { "is full" };
     let message = format!("partition {id} goes on without {}, whose disk {fault}; ask another replica", node.id());
     Error::new(ErrorKind::NotLeader, message).hint(node.hint(id))

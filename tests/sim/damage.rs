@@ -2,6 +2,7 @@
 
 use crate::{
     client::{DEADLINE, Level, Writer, get, scan},
+    faults::Way,
     world::{Settings, World, eventually, simulate},
 };
 use bytes::Bytes;
@@ -30,6 +31,8 @@ crate::scenarios! {
     a_replica_that_cannot_open_is_made_again,
     a_replica_with_bad_memory_and_a_damaged_log_is_made_again,
     without_a_sound_majority_nothing_is_deleted_and_the_operator_chooses,
+    two_replicas_that_differ_answer_nothing_until_the_third_decides,
+    a_replica_that_was_found_to_differ_answers_nothing_after_a_restart,
     with_repairs_off_a_wrong_replica_stops_and_waits_for_an_order,
     a_replica_with_sound_files_is_never_given_up_for_an_empty_one,
     checks_wake_no_sleeping_group,
@@ -318,6 +321,58 @@ fn without_a_sound_majority_nothing_is_deleted_and_the_operator_chooses() {
             assert_whole(&world).await;
         });
     }
+}
+
+/// Checks that no read through this node gives a row.
+async fn assert_silent(world: &World, n: u64) {
+    for level in [Level::Eventual, Level::Linearizable] {
+        let read = get(world, n, KEYSPACE, "2", &level, Duration::from_millis(500)).await;
+        assert!(read.is_err(), "n{n} answers {read:?}");
+    }
+}
+
+fn two_replicas_that_differ_answer_nothing_until_the_third_decides() {
+    let settings = Settings { down_after: Duration::from_secs(3_600), ..Settings::default() };
+    simulate(1, settings, async |world| {
+        let id = filled(&world, 3).await;
+        let before = members(&world, id);
+        world.crash(3, Lose::All).await;
+        make_differ(&world, 2);
+        sleep(ONE_ROUND).await;
+        for n in [1, 2] {
+            assert_silent(&world, n).await;
+        }
+        let refused = get(&world, 1, KEYSPACE, "2", &Level::Linearizable, DEADLINE).await.unwrap_err();
+        assert!(refused.message.contains("differs from another one"), "{refused}");
+        assert_eq!(finding(&world, 1, &[Kind::ReplicasDiffer]).unwrap().action, "Start n3");
+
+        // A replica that is left alone agrees with all that it hears.
+        world.isolate(1, Way::Both);
+        sleep(ONE_ROUND).await;
+        assert_silent(&world, 2).await;
+
+        world.heal();
+        world.restart(3);
+        assert_whole(&world).await;
+        assert_eq!(replaced(&world, id, &before), [2]);
+    });
+}
+
+fn a_replica_that_was_found_to_differ_answers_nothing_after_a_restart() {
+    let settings =
+        Settings { verify: VerifySettings { repair: false, ..VerifySettings::default() }, ..Settings::default() };
+    simulate(1, settings, async |world| {
+        let id = filled(&world, 3).await;
+        make_differ(&world, 2);
+        snapshot(&world, 2, id).await.unwrap();
+        sleep(ONE_ROUND).await;
+
+        world.isolate(2, Way::Both);
+        restart(&world, 2).await;
+        sleep(Duration::from_secs(10)).await;
+        assert!(world.node(2).partition(id).is_some(), "it has opened its files");
+        assert_silent(&world, 2).await;
+    });
 }
 
 fn with_repairs_off_a_wrong_replica_stops_and_waits_for_an_order() {

@@ -1,5 +1,6 @@
 //! The time of a node, and the stamps that it gives to log entries.
 
+pub(crate) mod ahead;
 mod filter;
 pub(crate) mod hlc;
 pub(crate) mod time;

@@ -5,7 +5,7 @@
 //!
 //! | when | the offset |
 //! |---|---|
-//! | at the start | follows the wall clock, or the newest version on the disk if that is later |
+//! | at the start | follows the wall clock, or the newest version on the disk if that is later and [was not ahead](super::ahead) |
 //! | for the first ten seconds, until this node has met others, and for two seconds after a jump in that time | is set to the median of the nodes that have run for longer; if there are none, of the clocks with which all nodes have begun |
 //! | later | moves towards the median of all wall clocks, by at most a twentieth of the time that passes |
 //!
@@ -22,12 +22,13 @@
 //! partition. If most clocks are wrong when all nodes start, rows with a time to live end too early or too late.
 
 use super::{
+    ahead::VersionsAhead,
     filter::LeastDelayed,
     hlc::{Hlc, first_stamp},
 };
 use bytes::Bytes;
 use meridian_base::{
-    key::{NodeId, VERSION_COUNTER_BITS, Version},
+    key::{NodeId, Version},
     plant::{Bug, planted},
 };
 use meridian_env::Clock;
@@ -72,6 +73,7 @@ pub(crate) struct NodeTime {
     is_checked: AtomicBool,
     steering: Mutex<Steering>,
     pub(crate) hlc: Hlc,
+    pub(crate) versions_ahead: VersionsAhead,
 }
 
 struct Steering {
@@ -111,7 +113,7 @@ struct Told {
 
 impl NodeTime {
     /// A clock that begins with the time of the wall clock.
-    pub(crate) fn new(clock: Arc<dyn Clock>) -> Arc<Self> {
+    pub(crate) fn new(clock: Arc<dyn Clock>, versions_ahead: VersionsAhead) -> Arc<Self> {
         let now = clock.elapsed();
         let begin = signed(clock.wall_ms()) - millis(now);
         let steering = Steering {
@@ -124,7 +126,14 @@ impl NodeTime {
             others: BTreeMap::new(),
         };
         let (offset_ms, is_checked) = (AtomicI64::new(begin), AtomicBool::new(false));
-        Arc::new(Self { clock, offset_ms, is_checked, steering: Mutex::new(steering), hlc: Hlc::default() })
+        Arc::new(Self {
+            clock,
+            offset_ms,
+            is_checked,
+            steering: Mutex::new(steering),
+            hlc: Hlc::default(),
+            versions_ahead,
+        })
     }
 
     /// The time in milliseconds since 1970.
@@ -151,13 +160,13 @@ impl NodeTime {
         self.clock.wall_ms().saturating_add_signed(ahead_ms)
     }
 
-    /// Notes a version that is on the disk. The clock does not begin before it: the wall clock of a machine that has just
-    /// started may not be set yet.
+    /// Notes a version that is on the disk. The clock does not begin before the time that it proves: the wall clock of a
+    /// machine that has just started may not be set yet.
     pub(crate) fn begin_after(&self, version: Version) {
         let mut steering = self.steering.lock();
         let now = self.clock.elapsed();
         if !steering.has_met_others {
-            let at_least = signed(version >> VERSION_COUNTER_BITS) - millis(now);
+            let at_least = signed(self.versions_ahead.passed_ms(version)) - millis(now);
             steering.begin = steering.begin.max(at_least);
             self.offset_ms.fetch_max(at_least, Ordering::Relaxed);
         }
@@ -336,7 +345,7 @@ mod tests {
 
     fn start(wall_ms: u64) -> (Arc<Manual>, Arc<NodeTime>) {
         let clock = Arc::new(Manual(Mutex::new((wall_ms, 1_000))));
-        let time = NodeTime::new(Arc::clone(&clock) as _);
+        let time = NodeTime::new(Arc::clone(&clock) as _, VersionsAhead::default());
         (clock, time)
     }
 
@@ -525,7 +534,7 @@ mod tests {
     #[test]
     fn a_machine_whose_clock_is_not_set_begins_after_what_is_on_its_disk() {
         let (clock, time) = start(0);
-        time.begin_after(version_at(100 * HOUR_MS));
+        time.begin_after(version_at(100 * HOUR_MS + 2_000));
         clock.pass(&time, 1_000, &[]);
         assert_eq!(time.now_ms(), 100 * HOUR_MS + 1_000);
         assert_eq!(time.stamp(), version_at(100 * HOUR_MS + 1_000));

@@ -1,5 +1,6 @@
 //! What a node knows of damage to its data. [`crate::verify`] finds and repairs it.
 
+pub(crate) mod doubts;
 pub(crate) mod incidents;
 pub(crate) mod runs;
 pub(crate) mod stopped;
@@ -16,6 +17,7 @@ pub(crate) struct Damage {
     pub(crate) settings: VerifySettings,
     pub(crate) incidents: Mutex<incidents::Incidents>,
     pub(crate) stopped: stopped::StoppedReplicas,
+    pub(crate) doubts: doubts::Doubts,
     /// Why the node cannot keep a replica that the newest map removes. It does not follow that map meanwhile.
     pub(crate) keeping_error: Mutex<Option<String>>,
     pub(crate) runs: Mutex<runs::Runs>,

@@ -75,6 +75,7 @@ pub(crate) async fn run(node: Weak<Node>) {
         watch_followers(&this, &examined, &mut followers);
         watch_others(&this, &map, &partners.nodes, &followers, &census);
         this.replicas.raft.note_absent(partners.nodes.iter().copied().filter(|id| is_absent(&this, *id)));
+        note_versions_ahead(&this, &census);
         symptoms.look(&this, &partners.nodes);
         loading.look(&this, &map);
         full_members.look(&this, &followers.behind());
@@ -183,6 +184,13 @@ fn partitions_ahead(node: &Node, census: &Census) -> Vec<PartitionAhead> {
     ahead.sort_by_key(|one| Reverse(one.time_ms));
     ahead.truncate(AHEAD_LISTED_MAX);
     ahead
+}
+
+fn note_versions_ahead(node: &Node, census: &Census) {
+    let highest = census.all().iter().map(|here| here.gauges.last_version).max();
+    if let Some(highest) = highest.filter(|_| node.time.is_checked()) {
+        node.time.versions_ahead.look(&node.storage().engine, highest, node.now_ms());
+    }
 }
 
 /// Counts the use of all quotas anew. Returns what to tell the other nodes.

@@ -9,14 +9,18 @@ use super::{
     verdict::{Samples, Verdict},
 };
 use crate::{
-    damage::{runs::Checked, stopped::Cause},
+    damage::{
+        runs::Checked,
+        stopped::{Cause, Key},
+    },
     parts::Node,
 };
 use futures_util::future::join_all;
 use meridian_base::{
-    key::{NodeId, PartitionId, Replica},
+    key::{DRIVER, NodeId, PartitionId, Replica},
     words::counted,
 };
+use meridian_env as env;
 use meridian_placement::{Partition, Phase};
 use meridian_raft::AnyGroup;
 use std::{
@@ -63,6 +67,16 @@ pub(super) async fn run(node: Weak<Node>) {
 async fn compare_all(node: &Node, confirmed: &mut BTreeSet<Replica>) -> Checked {
     node.damage.differences.lock().retain(|id, _| node.replicas.any(*id).is_some());
     let map = node.routing.map();
+    if map.version() > 0 {
+        let is_here = |(id, replica): &Key| {
+            map.partition(*id)
+                .and_then(|partition| partition.replica_on(node.id()))
+                .is_some_and(|own| own.id == *replica)
+        };
+        node.damage.doubts.change(|doubted| doubted.retain(is_here));
+    }
+    save_doubts(node);
+
     let is_due = |partition: &&Partition| partition.replica_on(node.id()).is_some_and(|own| !confirmed.contains(&own));
     let due: Vec<&Partition> = map.partitions_on(node.id()).filter(is_due).collect();
     let mut incomplete = Vec::new();
@@ -72,16 +86,26 @@ async fn compare_all(node: &Node, confirmed: &mut BTreeSet<Replica>) -> Checked 
         for ended in compare(node, begun.collect()).await {
             amount += 1;
             let Verdict::Equal(equal) = ended.verdict() else { continue };
-            let members = &ended.partition.members;
-            let agreeing = members.iter().filter(|member| equal.contains(member)).count();
-            confirmed.extend((agreeing > members.len() / 2).then(|| ended.own.replica()));
-            incomplete.extend((agreeing < members.len()).then_some(ended.partition.id));
+            let are_all_equal = ended.partition.members.iter().all(|member| equal.contains(member));
+            confirmed.extend(ended.is_majority(&equal).then(|| ended.own.replica()));
+            incomplete.extend((!are_all_equal).then_some(ended.partition.id));
         }
     }
     let obstacle = incomplete.first().map(|first| {
         format!("not all members could be compared for {}, such as {first}", counted(incomplete.len(), "partition"))
     });
     Checked { run: 0, amount, obstacle }
+}
+
+/// After a failure, the next comparison tries again.
+fn save_doubts(node: &Node) {
+    let doubts = &node.damage.doubts;
+    if doubts.is_unsaved()
+        && node.lost_files().is_none()
+        && let Err(error) = env::blocking(|| doubts.save(&*node.storage().engine))
+    {
+        tracing::warn!(%error, "the list of replicas that differ was not stored");
+    }
 }
 
 /// The comparison of one group.
@@ -117,18 +141,38 @@ impl<'a> Comparison<'a> {
         }
     }
 
+    /// Whether these replicas include a majority of the members.
+    fn is_majority(&self, replicas: &BTreeSet<Replica>) -> bool {
+        let members = &self.partition.members;
+        members.iter().filter(|member| replicas.contains(member)).count() > members.len() / 2
+    }
+
     fn conclude(&self, node: &Node) {
         let id = self.partition.id;
-        let differing = match self.verdict() {
+        let key = (id, self.own.replica().id);
+        let (is_doubted, differing) = match self.verdict() {
             Verdict::Minority(index, wrong) if wrong.contains(&self.own.replica()) => {
                 let what = format!("the state of {id} differs from that of a majority, at log index {index}");
                 rebuild::stop(node, &self.own, Cause::Differs, &what);
-                None
+                (true, None)
             }
-            Verdict::Minority(_, wrong) => Some(wrong),
-            Verdict::Disputed(_) => Some(Vec::new()),
-            Verdict::Equal(_) => None,
+            Verdict::Minority(_, wrong) => (false, Some(wrong)),
+            Verdict::Disputed(_) => (true, Some(Vec::new())),
+            // The replica from which it has differed may only be absent.
+            Verdict::Equal(equal) if !self.is_majority(&equal) && node.damage.doubts.has(|| key) => {
+                (true, Some(Vec::new()))
+            }
+            Verdict::Equal(_) => (false, None),
         };
+
+        // The driver has no rows. Without it, no failed node would be replaced.
+        if is_doubted && id != DRIVER && !rebuild::is_test_of_checkers() {
+            node.damage.doubts.change(|doubted| doubted.extend([key]));
+            node.partition(id).iter().for_each(|here| here.watchers().wake_all());
+        } else {
+            node.damage.doubts.change(|doubted| doubted.retain(|other| *other != key));
+        }
+
         let mut differences = node.damage.differences.lock();
         if differences.remove(&id).is_none()
             && let Some(minority) = &differing
@@ -154,6 +198,7 @@ async fn compare<'a>(node: &Node, mut open: BTreeMap<PartitionId, Comparison<'a>
                 open.insert(id, comparison);
             }
         }
+        save_doubts(node);
         if open.is_empty() {
             return ended;
         }

@@ -5,6 +5,7 @@
 //! | a snapshot, the log, a small file | `scrub`, or a transfer | `files`: the node writes it again from memory |
 //! | rows in memory | `scrub`, or the next snapshot | the replica stops, and `follow_map` opens it again from its files |
 //! | a replica differs from a majority | `compare`, with `digests` and `verdict` | it stops; `rebuild` has it made again from the others |
+//! | replicas differ without a majority | `compare` | they answer no client until a majority agrees, or an operator chooses one |
 //! | a replica cannot be opened | `follow_map` | `rebuild` |
 //!
 //! `report` tells other nodes and the metrics, and `command` serves `meridian cluster verify`. `before_stop` prepares a

@@ -29,11 +29,14 @@ const REMOVALS_DEADLINE: Duration = Duration::from_secs(6);
 /// Pause between two looks at the files that are kept aside.
 const SWEEP_ASIDE_EVERY: Duration = Duration::from_secs(10);
 
+/// A planted bug must reach the checkers that it is there to test.
+pub(super) fn is_test_of_checkers() -> bool {
+    plant::is_any_planted() && !planted(Bug::RepairedReplicaVotesEarly)
+}
+
 /// Stops a replica whose state is wrong. If it leads, the others elect a new leader.
 pub(super) fn stop(node: &Node, group: &AnyGroup, cause: Cause, what: &str) {
-    // A planted bug must reach the checkers that it is there to test.
-    let is_test_of_checkers = plant::is_any_planted() && !planted(Bug::RepairedReplicaVotesEarly);
-    if is_test_of_checkers || node.lost_files().is_some() {
+    if is_test_of_checkers() || node.lost_files().is_some() {
         return;
     }
     let here = node.partition(group.id());

@@ -151,7 +151,7 @@ fn disputed(view: &View<'_>) -> Option<Finding> {
         DRIVER => format!("Stop all nodes but one, and run `meridian cluster recover` there; {LOSES_WRITES}"),
         id => format!("Choose one with `meridian partition recover {id} --from NODE`; {LOSES_WRITES}"),
     };
-    let details = "All of them still answer, and nothing is deleted; see docs/operate/damage.md \
+    let details = "Those with rows answer no calls, and nothing is deleted; see docs/operate/damage.md \
                    (`meridian docs damage`)";
     Some(Kind::ReplicasDiffer.finding(what, action, details).on(&view.live(first)).of(&ids))
 }

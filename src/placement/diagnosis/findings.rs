@@ -534,9 +534,9 @@ fn versions_ahead(facts: &Facts) -> Option<Finding> {
     let (most_ms, ids) = (*wrong.values().max()?, Vec::from_iter(wrong.keys().copied()));
     let what =
         format!("the versions of {} are up to {} ahead of the clocks", words::partitions(&ids), words::time(most_ms));
-    let details = "This ends when the clocks catch up. Until then, reads and restores at a time of day miss newer writes, \
-                   and rows with a TTL can expire early if all nodes restart at once";
-    Some(Kind::VersionsAhead.finding(what, "Check the clocks, and restart only one node at a time", details).of(&ids))
+    let details =
+        "This ends when the clocks catch up. Until then, reads and restores at a time of day miss newer writes";
+    Some(Kind::VersionsAhead.finding(what, "Check the clocks", details).of(&ids))
 }
 
 fn disks_almost_full(facts: &Facts) -> Option<Finding> {

@@ -179,7 +179,7 @@ kinds! {
     FileDamaged = "file_damaged", "damage.md#a-damaged-file", Problem => PROBLEM;
     /// Replicas cannot be opened, or were stopped because their rows are wrong.
     ReplicaDamaged = "replica_damaged", "damage.md#a-damaged-replica", Problem => PROBLEM;
-    /// Replicas that still answer have different states at one log index.
+    /// Replicas that still run have different states at one log index.
     ReplicasDiffer = "replicas_differ", "damage.md#no-sound-majority", Problem => PROBLEM;
     /// A node has found damage three times within a week.
     RepeatedDamage = "repeated_damage", "damage.md#repeated-damage", Warning => alert("MeridianRepeatedDamage", "0s");

@@ -142,6 +142,17 @@ fn a_partition_that_is_ahead_is_named_and_has_snapshots() {
         assert!(get(&world, 1, "k", "y", &Level::Linearizable, DEADLINE).await.unwrap().found, "no row expires");
         let later = value_at(&world, "z", at + version_at(500)).await.unwrap_err();
         assert_eq!(later.kind(), meridian_base::error::ErrorKind::TooStale, "no read pushes a partition further");
+
+        for n in world.all() {
+            world.crash(n, Lose::All).await;
+        }
+        for n in world.all() {
+            world.restart(n);
+        }
+        world.until_stable().await;
+        Writer::open(&world, "restarted").await.put("k", "z", "3").await;
+        let row = get(&world, 1, "k", "y", &Level::Linearizable, DEADLINE).await.unwrap();
+        assert!(row.found, "a start of all nodes does not take the versions for the time");
     });
 }
 
