@@ -19,8 +19,8 @@ pub(crate) const PAGE_BYTES: usize = 4_096;
 const NODE_BYTES: usize = 128 << 10;
 const HEAD_BYTES: usize = 16;
 const ELEMENT_BYTES: usize = 16;
-/// Longest key of a record.
-const RECORD_KEY_BYTES_MAX: usize = 32;
+/// Longest key of a record: a common name.
+const RECORD_KEY_BYTES_MAX: usize = 256;
 
 const BRANCH: u16 = 1;
 const LEAF: u16 = 2;
@@ -193,14 +193,16 @@ mod tests {
     #[test]
     fn a_file_has_the_length_that_it_announces() {
         // The last case has two levels of branches.
-        for (records, value_bytes) in [(0, 0), (1, 0), (50_000, 1), (64, 4_048), (9, 131_025), (2_733, NODE_BYTES)] {
+        for (records, value_bytes) in [(0, 0), (1, 0), (50_000, 1), (64, 3_824), (9, 130_801), (2_733, NODE_BYTES)] {
             let bytes = records * (RECORD_KEY_BYTES_MAX + value_bytes) as u64;
             let mut file = BoltWriter::new(pages_of_bucket(records, bytes));
             let announced = file.output.len() + file.bytes_left() as usize;
 
             let mut written = 0;
             for number in 0..records {
-                file.put(format!("{number:032}").as_bytes(), |value| value.extend(vec![0; value_bytes]));
+                file.put(format!("{number:0RECORD_KEY_BYTES_MAX$}").as_bytes(), |value| {
+                    value.extend(vec![0; value_bytes])
+                });
                 written += std::mem::take(&mut file.output).len();
             }
             file.end_bucket("key");

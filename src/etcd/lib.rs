@@ -7,7 +7,7 @@
 //! |---|---|
 //! | which requests are valid, and which keys they name | `method`, `request`, `shape`, `keys` |
 //! | what a log entry holds | `command`, `import`, `candidacy` |
-//! | the file of `etcdctl snapshot save` | `snapshot_file`, `bolt` |
+//! | the file of `etcdctl snapshot save` | `snapshot_file`, `logins`, `bolt` |
 //! | errors | `fault` |
 //! | what requests do to the store | `kv::store::etcd` |
 //! | forwarding, watches and the end of leases | `service::etcd` |
@@ -25,6 +25,7 @@ mod command;
 mod fault;
 mod import;
 mod keys;
+mod logins;
 mod method;
 mod request;
 mod shape;
@@ -35,6 +36,7 @@ pub use command::{Action, Command, Reply, Revoke, header_at};
 pub use fault::Fault;
 pub use import::{Import, Imported, LeaseRange};
 pub use keys::span_of;
+pub use logins::Logins;
 pub use method::Method;
 pub use request::{Request, Touch};
 pub use shape::{KEY_BYTES_MAX, REQUEST_BYTES_MAX, ROW_BYTES_MAX, TXN_OPS_MAX, all_ops_max};

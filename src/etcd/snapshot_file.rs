@@ -5,6 +5,7 @@
 
 use super::{
     bolt::{BoltWriter, pages_of_bucket},
+    logins::{LoginBuckets, Logins},
     pb,
 };
 use prost::{
@@ -17,7 +18,7 @@ const REVISION_KEY_BYTES: usize = 17;
 /// Most bytes of the key and the value of a lease.
 const LEASE_BYTES_MAX: u64 = 8 + 2 * 11;
 /// etcd expects these, too.
-const EMPTY_BUCKETS: [&str; 7] = ["alarm", "auth", "authRoles", "authUsers", "cluster", "members", "members_removed"];
+const EMPTY_BUCKETS: [&str; 4] = ["alarm", "cluster", "members", "members_removed"];
 /// The first bytes of the fields `key` and `value` of a `KeyValue`.
 const FIELD_TAGS: [u8; 2] = [0x0A, 0x2A];
 
@@ -27,15 +28,16 @@ pub struct SnapshotOutline {
     revision: i64,
     /// Ids and TTLs.
     leases: Vec<(i64, u64)>,
+    logins: LoginBuckets,
     keys: u64,
     bytes: u64,
 }
 
 impl SnapshotOutline {
-    /// A store without keys. `leases` has the ids and the TTLs.
+    /// A store without keys. `leases` has the ids and the TTLs. Without `logins`, the restored etcd asks for none.
     #[must_use]
-    pub const fn new(revision: i64, leases: Vec<(i64, u64)>) -> Self {
-        Self { revision, leases, keys: 0, bytes: 0 }
+    pub fn new(revision: i64, leases: Vec<(i64, u64)>, logins: Option<Logins>) -> Self {
+        Self { revision, leases, logins: logins.map(LoginBuckets::from).unwrap_or_default(), keys: 0, bytes: 0 }
     }
 
     /// Counts a key, with the arguments of [`SnapshotFile::add_key`].
@@ -68,13 +70,14 @@ enum FileSection {
 impl SnapshotFile {
     /// Begins the file.
     #[must_use]
-    pub fn new(SnapshotOutline { revision, mut leases, keys, bytes }: SnapshotOutline) -> Self {
+    pub fn new(SnapshotOutline { revision, mut leases, logins, keys, bytes }: SnapshotOutline) -> Self {
         leases.sort_unstable_by_key(|(id, _)| std::cmp::Reverse(id.cast_unsigned()));
         let count = leases.len() as u64;
         let of_keys = pages_of_bucket(keys + 1, bytes + REVISION_KEY_BYTES as u64 + 1);
         let of_others = pages_of_bucket(count, count * LEASE_BYTES_MAX) + EMPTY_BUCKETS.len() as u64 + 1;
-        let mut bolt = BoltWriter::new(of_keys + of_others);
+        let mut bolt = BoltWriter::new(of_keys + of_others + logins.pages());
 
+        logins.write(&mut bolt);
         EMPTY_BUCKETS.into_iter().for_each(|name| bolt.end_bucket(name));
         for name in ["finishedCompactRev", "scheduledCompactRev"] {
             bolt.put(name.as_bytes(), |value| value.extend(revision_key((revision, 0))));

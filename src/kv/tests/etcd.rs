@@ -61,7 +61,7 @@ impl Log {
 
     /// Makes a snapshot file, and calls `between` before each step.
     fn export(&mut self, window_bytes: u64, mut between: impl FnMut(&mut Self)) -> Result<EtcdFile, Fault> {
-        let mut export = self.store.etcd().unwrap().export(window_bytes);
+        let mut export = self.store.etcd().unwrap().export(window_bytes, None);
         let mut file = Vec::new();
         loop {
             between(self);

@@ -1,4 +1,4 @@
-//! The findings about users and roles whose rights cross stores of etcd's API, and about clients that may be in the wrong store.
+//! The findings about users and roles whose rights cross stores of etcd's API, and about clients without a user.
 //!
 //! Only shared roles and `root` can cross stores unnoticed, because their records do not say at which store they were granted. So these
 //! findings are suspicions, and the rights stay until an operator decides.
@@ -39,7 +39,7 @@ pub(super) fn findings(users: &Users, unknown_names: &BTreeSet<String>, sender: 
     roles.into_iter().chain(roots).chain(unknown_clients(users, unknown_names)).collect()
 }
 
-/// The clients that have got the default store under a name that no user has. Their names are escaped, because clients choose them.
+/// The clients that are refused because no user has their name. Their names are escaped, because clients choose them.
 fn unknown_clients(users: &Users, names: &BTreeSet<String>) -> Option<Finding> {
     if !users.is_open() || !users.have_named_stores() {
         return None;
@@ -47,7 +47,7 @@ fn unknown_clients(users: &Users, names: &BTreeSet<String>) -> Option<Finding> {
     let unknown = names.iter().filter(|name| users.account_of_certificate(name).is_none() && !users.is_revoked(name));
     let found = warning(
         Kind::EtcdNamesUnknown,
-        "clients of etcd's API use the default store under names that no user has",
+        "clients of etcd's API are refused under names that no user has",
         unknown.map(|name| format!("{name:?}")).collect(),
         "If such a client belongs to a named store, correct its login or certificate. Otherwise give it a user with \
          `meridian user add NAME --write _etcd`",

@@ -55,7 +55,9 @@ impl AdminService {
         };
         let (users, hidden): (Vec<_>, Vec<_>) =
             users_of(store, map.users(), node.clock().wall_ms()).into_iter().partition(is_shown);
-        let is_unknown = |name: &String| is_admin && map.users().account_of_certificate(name).is_none();
+        // With named stores, such clients are refused, and have no store to lose.
+        let lists_unknown = is_admin && !map.users().have_named_stores();
+        let is_unknown = |name: &String| lists_unknown && map.users().account_of_certificate(name).is_none();
         Ok(v1::GetEtcdAccessReply {
             ports: found.ports.into_iter().filter(is_visible).collect(),
             nodes_unknown: found.nodes_unknown.iter().map(|node| node.0).collect(),

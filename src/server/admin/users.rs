@@ -8,7 +8,7 @@ use futures_util::future::join_all;
 use meridian_base::error::{Error, ErrorKind, Outcome};
 use meridian_node::{Node, map_where};
 use meridian_placement::{
-    Command, Map, Reply,
+    Command, ETCD_KEYSPACE, Map, Reply,
     access::{
         ALL, ANONYMOUS, CommonNames, EtcdUser, Grant, ROOT_ROLE, Right, Role, SetRole, SetUser, Token, User,
         leave_root_at,
@@ -55,12 +55,41 @@ pub(crate) async fn set(
     if name == ANONYMOUS && !user.as_ref().is_some_and(User::may_everything) {
         may_close(process, node, anyway).await.map_err(|error| error.outcome(Outcome::NotApplied))?;
     }
+    if let Some(client) = user.as_ref().filter(|_| !anyway).and_then(|user| locked_out_by(node, &name, user)) {
+        // The client of a store that never had a key loses nothing, and has probably mistyped its name.
+        let store = running.responder.etcd().store(ETCD_KEYSPACE);
+        if Box::pin(store.is_in_use(deadline)).await.unwrap_or(true) {
+            return Err(would_lock_out(&client));
+        }
+    }
+
     let wanted = if name == ANONYMOUS { Some(user.unwrap_or_default()) } else { user };
     let is_in = |map: &Map| {
         let is_later = map.users().account(&name).is_some_and(|account| account.user.version > was);
         is_later || has_record(map, &name, wanted.as_ref())
     };
     execute(node, &Command::SetUser(change), &is_in, deadline).await
+}
+
+/// From the first user of a named store on, etcd's port refuses unknown names. Returns one that a client still uses.
+fn locked_out_by(node: &Node, name: &str, user: &User) -> Option<String> {
+    let map = node.routing().map();
+    let users = map.users();
+    if !users.is_open() || users.have_named_stores() || user.etcd_store() == ETCD_KEYSPACE {
+        return None;
+    }
+
+    let is_known = |used: &String| users.account_of_certificate(used).is_some() || users.is_revoked(used);
+    let is_added = |used: &String| used == name || user.common_names().contains(used);
+    node.unknown_etcd_names().into_iter().find(|used| !is_known(used) && !is_added(used))
+}
+
+fn would_lock_out(client: &str) -> Error {
+    let message = format!(
+        "a client has used the default store as {client:?} within the last hour, and would be refused once a named store has a \
+         user: first give it one with `meridian user add NAME --write _etcd`, and `--common-name` if the names differ"
+    );
+    Error::field("anyway", message).outcome(Outcome::NotApplied)
 }
 
 /// The id `root` means the user's own store. If a change moves the user, this binds the role to the old store instead.

@@ -5,29 +5,24 @@
 //! [its own](super::store_root).
 
 use super::{
-    auth_changes::{Scope, ZERO},
+    auth_changes::Scope,
     calls::{Admitted, decode},
     rights,
 };
 use crate::{access::Proof, admin::users, passwords};
 use bytes::Bytes;
-use meridian_base::{
-    error::{Error, ErrorKind},
-    key::{Span, successor},
-};
+use meridian_base::error::{Error, ErrorKind};
 use meridian_etcd::{
     Fault, Method,
     pb::{self, permission::Type},
 };
 use meridian_placement::{
-    access::{ALL, ANONYMOUS, Grant, ROOT_ROLE, Right, Token, Users},
+    access::{ALL, ANONYMOUS, ROOT_ROLE, Token, Users},
     command::Field,
 };
 use meridian_proto::frame::framed;
+use meridian_service::etcd::{ROOT_USER, ZERO, permissions_in};
 use tokio::time::{Instant, timeout_at};
-
-/// The user that etcd protects against locking itself out.
-const ROOT_USER: &str = "root";
 
 /// Answers any method of the service.
 pub(super) async fn answer(call: &Admitted, message: Bytes) -> Result<Bytes, Fault> {
@@ -93,9 +88,7 @@ async fn authenticate(
     let token = match password_of(users, &name) {
         _ if Proof::of_token(&password).is_some() => password,
         Some(stored) => call.process.passwords.token_of(&stored.id, password).await?,
-        None if rights::may_go_on_without_token(&call.client, &call.etcd, &name, Instant::now() + call.patience)
-            .await? =>
-        {
+        None if rights::may_go_on_without_token(&call.client, &call.etcd, &name) => {
             return Err(Fault::AUTH_NOT_ENABLED);
         }
         None => password,
@@ -203,14 +196,5 @@ fn permissions_of(scope: &Scope<'_>, name: &str) -> Result<Vec<pb::Permission>, 
     if name == ROOT_ROLE {
         return Ok(vec![pb::Permission { perm_type: Type::Readwrite.into(), key: Bytes::new(), range_end: ZERO }]);
     }
-    Ok(role.grants.iter().filter(|grant| grant.keyspace == scope.store).map(permission_of).collect())
-}
-
-fn permission_of(grant: &Grant) -> pb::Permission {
-    let Span { start, end } = grant.span();
-    let kind = if grant.right() == Right::Read { Type::Read } else { Type::Readwrite };
-    // A permission on the empty key alone ends at the first key.
-    let key = if end == Some(ZERO) { start } else { start.max(ZERO) };
-    let range_end = end.map_or(ZERO, |end| if end == successor(&key) { Bytes::new() } else { end });
-    pb::Permission { perm_type: kind.into(), key, range_end }
+    Ok(permissions_in(scope.store, &role.grants))
 }

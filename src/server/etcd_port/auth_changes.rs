@@ -19,9 +19,7 @@ use meridian_placement::{
         ANONYMOUS, EtcdUser, Grant, ROOT_ROLE, Right, Role, SetRole, SetUser, Token, User, Users, is_plain_id, role_id,
     },
 };
-
-/// As `key`, the first of all keys. As `range_end`, no end.
-pub(super) const ZERO: Bytes = Bytes::from_static(&[0]);
+use meridian_service::etcd::ZERO;
 
 /// The users and roles, as the calls to one store see them.
 pub(super) struct Scope<'a> {

@@ -46,7 +46,7 @@ pub(super) struct Admitted {
 
 impl Admitted {
     /// Checks what can be checked before the body of a call is read.
-    pub(super) async fn new(
+    pub(super) fn new(
         process: Arc<Process>,
         client: Arc<Client>,
         method: Method,
@@ -68,14 +68,14 @@ impl Admitted {
         client.origin.flow.set_client(named_store.or_else(|| sender.named_user()));
 
         if let Some(name) = sender.unknown_name()
-            && !rights::admits_unknown_name(&client, &etcd, name, Instant::now() + patience).await?
+            && !rights::admits_unknown_name(&client, &etcd, name)
         {
             return Err(rights::refusal(&sender, process.refuse_unknown(&sender, name)));
         }
         if sender.is_anonymous()
             && method != Method::Authenticate
             && let Some(name) = credentials::basic_user(headers)
-            && !Box::pin(rights::may_go_on_without_token(&client, &etcd, &name, Instant::now() + patience)).await?
+            && !rights::may_go_on_without_token(&client, &etcd, &name)
         {
             return Err(Fault::INVALID_TOKEN);
         }

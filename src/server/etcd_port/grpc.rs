@@ -32,7 +32,7 @@ pub(super) async fn answer(
     let answered = async {
         let method = Method::at(head.uri.path()).ok_or_else(|| Method::missing(head.uri.path()))?;
         let flow = Arc::clone(&client.origin.flow);
-        let call = Admitted::new(process, client, method, &head.headers).await?;
+        let call = Admitted::new(process, client, method, &head.headers)?;
         let bytes_max = call.process.config.etcd_request_bytes_max;
         let has_gzip = head.headers.get("grpc-encoding").is_some_and(|name| name == "gzip");
         let items_max = call.items_max();

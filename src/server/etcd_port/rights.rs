@@ -76,46 +76,25 @@ pub(super) fn admit(process: &Process, client: &Client, method: Method, sender: 
 
 /// Whether an open cluster gives `store` to a client whose certificate or login has a name that no user has.
 ///
-/// If users have named stores, the name may be a mistyped one of theirs, and its client would take an empty default store for its own.
-/// But a default store that is in use has clients that never needed a user. They keep it, and the doctor names them.
-pub(super) async fn admits_unknown_name(
-    client: &Client,
-    store: &Etcd,
-    name: &str,
-    deadline: Instant,
-) -> Result<bool, Fault> {
+/// If users have named stores, the name may be a mistyped one of theirs, and its client would take the default store for its own.
+pub(super) fn admits_unknown_name(client: &Client, store: &Etcd, name: &str) -> bool {
     if client.store.is_some() {
-        return Ok(true);
+        return true;
     }
-    if !store.node.routing().look().users().have_named_stores() {
-        // An import must not give this name to a user of its own store.
-        if store.node.routing().look().policies().incomplete().any(|(_, mark)| mark.import.is_some()) {
-            store.node.note_unknown_etcd_name(name);
-        }
-        return Ok(true);
-    }
-    let is_in_use = Box::pin(store.is_in_use(deadline)).await?;
-    if is_in_use {
-        store.node.note_unknown_etcd_name(name);
-    }
-    Ok(is_in_use)
+    // The doctor names refused clients, and the first user of a named store must not lock out admitted ones.
+    store.node.note_unknown_etcd_name(name);
+    !store.node.routing().look().users().have_named_stores()
 }
 
 /// Whether a login without a password to compare is told `authentication is not enabled`. Clients then go on without a token, and so
 /// in the default store unless their connection chooses one. A revoked user must not take that store for its own.
-pub(super) async fn may_go_on_without_token(
-    client: &Client,
-    store: &Etcd,
-    name: &str,
-    deadline: Instant,
-) -> Result<bool, Fault> {
+pub(super) fn may_go_on_without_token(client: &Client, store: &Etcd, name: &str) -> bool {
     let map = store.node.routing().map();
     let users = map.users();
     match users.account(name) {
-        _ if !users.is_open() => Ok(false),
-        Some(account) => Ok(account.user.etcd.is_none()),
-        None if users.is_revoked(name) => Ok(false),
-        None => admits_unknown_name(client, store, name, deadline).await,
+        _ if !users.is_open() => false,
+        Some(account) => account.user.etcd.is_none(),
+        None => !users.is_revoked(name) && admits_unknown_name(client, store, name),
     }
 }
 

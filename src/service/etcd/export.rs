@@ -2,6 +2,8 @@
 //!
 //! Invariant: a stream ends with a piece that has no remaining bytes, or with an error.
 
+pub(super) mod logins;
+
 use super::{
     answers::Room,
     forwarding::Call,
@@ -116,7 +118,8 @@ impl Etcd {
         let (used, limit) = self.node.response_budget().used();
         let wanted = WINDOW_BYTES.max(replica.look(|view| view.bytes())? / WINDOWS_PER_STORE);
         let window_bytes = wanted.min(limit.saturating_sub(used) / 8).max(WINDOW_BYTES_MIN);
-        let export = replica.look(|view| view.export(window_bytes))?;
+        let logins = logins::logins_of(self.node.routing().map().users(), &self.name);
+        let export = replica.look(|view| view.export(window_bytes, logins))?;
         room.count(export.lease_bytes() + window_bytes + PIECES_BYTES);
         Ok(RunningExport { replica, export, _room: room })
     }

@@ -42,6 +42,7 @@ mod stores;
 mod watch;
 mod watch_memory;
 
+pub use export::logins::{ROOT_USER, ZERO, permissions_in};
 pub use forwarding::Call;
 pub use health::Probe;
 pub use members::Reach;

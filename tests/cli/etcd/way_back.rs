@@ -1,12 +1,12 @@
 //! A store leaves: for a real etcd, or for a store with small revisions. Limits come along on the way in.
 
 use super::{
-    Running, command,
+    Running, command, run,
     setup::{Setup, free_address},
     wait_until,
 };
 use serde_json::json;
-use std::{io::Write as _, net::TcpStream};
+use std::{fs, io::Write as _, net::TcpStream};
 
 #[test]
 #[ignore = "needs etcd"]
@@ -46,6 +46,52 @@ fn etcd_restores_a_snapshot_with_its_revisions_and_leases() {
         theirs("defrag").unwrap();
         assert!(setup.content(&back.flags).1 == keys);
     }
+}
+
+#[test]
+#[ignore = "needs etcd"]
+fn the_snapshot_of_a_protected_store_asks_for_logins() {
+    let dir = tempfile::tempdir().unwrap();
+    let host = "127.0.114.5";
+    run(dir.path(), &format!("meridian cert new certs 127.0.0.1 {host}")).unwrap();
+    for user in ["root", "app", "reader", "tenant", "stranger"] {
+        run(dir.path(), &format!("meridian cert user certs {user}")).unwrap();
+    }
+    let files = |folder: &str| format!("--cacert certs/node/ca.crt --cert {folder}/tls.crt --key {folder}/tls.key");
+    let setup = Setup::with(dir, "--tls certs/node");
+    let store = format!("{} {}", setup.store.split(',').next().unwrap().replace(' ', " https://"), files("certs/node"));
+    setup.meridian("keyspace create _etcd.other --tls certs/node").unwrap();
+    for words in ["app --write _etcd/app/", "tenant --etcd-store other"] {
+        setup.meridian(&format!("user add {words} --tls certs/node")).unwrap();
+    }
+    let role = ["role add view", "role grant-permission view read secret", "user add reader:old"];
+    for words in role.into_iter().chain(["user grant-role reader view", "put secret 1", "snapshot save saved.db"]) {
+        setup.etcdctl(&store, words).unwrap();
+    }
+
+    setup.etcdutl("snapshot restore saved.db --data-dir back").unwrap();
+    let url = format!("https://{}", free_address(host));
+    let flags = "--data-dir back --cert-file certs/node/tls.crt --key-file certs/node/tls.key --client-cert-auth \
+                 --trusted-ca-file certs/node/ca.crt";
+    let _back = setup.etcd_with(flags, &url, &files("certs/users/root"));
+    let call = |user: &str, words: &str| {
+        setup.etcdctl(&format!("--endpoints {url} {}", files(&format!("certs/users/{user}"))), words)
+    };
+    assert_eq!(call("root", "user list").unwrap(), "app\nreader\nroot\n");
+    assert_eq!(call("reader", "get secret").unwrap(), "secret\n1\n");
+    call("app", "put app/k 1").unwrap();
+    for (user, words) in [("stranger", "get secret"), ("app", "get secret"), ("reader", "put secret 2")] {
+        assert!(call(user, words).unwrap_err().contains("permission denied"), "{user}: {words}");
+    }
+
+    // No password works until root sets one.
+    assert!(call("stranger", "--user reader:old get secret").unwrap_err().contains("authentication failed"));
+    fs::write(setup.dir.path().join("password"), "new\n").unwrap();
+    let line =
+        format!("etcdctl --endpoints {url} {} user passwd reader --interactive=false", files("certs/users/root"));
+    let password = fs::File::open(setup.dir.path().join("password")).unwrap();
+    assert!(command(setup.dir.path(), &line).stdin(password).output().unwrap().status.success());
+    assert_eq!(call("stranger", "--user reader:new get secret").unwrap(), "secret\n1\n");
 }
 
 #[test]

@@ -556,12 +556,14 @@ async fn a_common_name_stands_for_one_user_and_for_nobody_once_it_is_revoked() {
     let names = Some(v1::CommonNames { names: vec!["system:etcd-client".into()] });
     set(&closed.admin, "kube", |etcd| etcd.common_names.clone_from(&names)).await.unwrap();
     // A program that does not know common names leaves them as they are.
-    set(&closed.admin, "kube", |etcd| *etcd = v1::EtcdUser { keyspace: A.into(), ..Default::default() }).await.unwrap();
+    let tenant = |etcd: &mut v1::EtcdUser| *etcd = v1::EtcdUser { keyspace: A.into(), ..Default::default() };
+    let locks_out = set(&closed.admin, "kube", tenant).await.unwrap_err();
+    assert!(locks_out.message().contains(r#"the default store as "stranger""#), "{locks_out}");
+    closed.add("stranger", &[(Right::Write, "_etcd", "")]).await;
+    set(&closed.admin, "kube", tenant).await.unwrap();
     kube.put("k", "own", 0).await.unwrap();
     assert_eq!(nobody.read(range("k", "")).await.unwrap().kvs[0].value, "default");
     assert_eq!(stranger.read(range("k", "")).await.unwrap().kvs[0].value, "default");
-    let warnings = admin.diagnose(&[]).await.unwrap().warnings.join("\n");
-    assert!(warnings.contains(r#"that no user has: "stranger""#), "{warnings}");
     let taken = set(&closed.admin, "other", |etcd| etcd.common_names = names).await.unwrap_err();
     assert!(taken.message().contains("stand for the user kube already"), "{taken}");
 
@@ -571,7 +573,7 @@ async fn a_common_name_stands_for_one_user_and_for_nobody_once_it_is_revoked() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_unknown_login_keeps_a_default_store_that_is_in_use() {
+async fn an_unknown_login_is_refused_beside_a_tenant_and_the_doctor_names_it() {
     let _time = virtual_time();
     let stores = Stores::start().await;
     let Stores { a, common, client, .. } = &stores;
@@ -579,25 +581,21 @@ async fn an_unknown_login_keeps_a_default_store_that_is_in_use() {
     a.add_user("tenant").await;
     a.add_user("former").await;
     a.send(Method::UserDelete, named("former")).await.unwrap();
-    common.read(range("k", "")).await.unwrap();
-    is(log_in("patroni").await, &Fault::AUTH_FAILED);
+    common.put("k", "", 0).await.unwrap();
+    for name in ["patroni", "a\n\u{1b}[2J", "former"] {
+        is(log_in(name).await, &Fault::AUTH_FAILED);
+    }
 
-    // The keys of a program that uses only leases can all be gone for a while.
-    let lease = grant(common, 600).await;
-    common.put("k", "", lease).await.unwrap();
-    common.send(Method::LeaseRevoke, pb::LeaseId { id: lease }).await.unwrap();
-    is(log_in("patroni").await, &Fault::AUTH_NOT_ENABLED);
-    is(log_in("a\n\u{1b}[2J").await, &Fault::AUTH_NOT_ENABLED);
-    is(log_in("former").await, &Fault::AUTH_FAILED);
     let warnings = async || client.admin().diagnose(&[]).await.unwrap().warnings.join("\n");
     let both = warnings().await;
     assert!(both.contains(r#"that no user has: "a\n\u{1b}[2J"; "patroni""#), "{both}");
     stores.user("patroni", &[(Right::Write, "_etcd", "")]).await;
     assert!(!warnings().await.contains("patroni"));
+    is(log_in("patroni").await, &Fault::AUTH_NOT_ENABLED);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_mistyped_certificate_gets_no_empty_default_store() {
+async fn a_mistyped_certificate_does_not_get_the_default_store() {
     let _time = virtual_time();
     let closed = Closed::start_with(1, with_port()).await;
     let admin = closed.admin.admin();
@@ -612,7 +610,7 @@ async fn a_mistyped_certificate_gets_no_empty_default_store() {
 
     let mistyped = encrypted(&closed, Some("kbue")).await;
     is(mistyped.read(range("k", "")).await, &Fault::DENIED);
-    encrypted(&closed, None).await.read(range("k", "")).await.unwrap();
+    encrypted(&closed, None).await.put("k", "", 0).await.unwrap();
     is(mistyped.put("k", "", 0).await, &Fault::DENIED);
 }
 

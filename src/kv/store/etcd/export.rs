@@ -8,7 +8,7 @@ use super::view::EtcdView;
 use crate::{etcd::value::Value, store::past::merged, table::Position};
 use bytes::Bytes;
 use meridian_base::key::{Span, Version};
-use meridian_etcd::{Fault, SnapshotFile, SnapshotOutline, pb};
+use meridian_etcd::{Fault, Logins, SnapshotFile, SnapshotOutline, pb};
 use std::sync::{Arc, Weak};
 
 /// Most keys or changes that one step looks at.
@@ -75,7 +75,7 @@ impl OldestKeys {
 impl EtcdView<'_> {
     /// Begins a snapshot of this moment, whose window has this many bytes.
     #[must_use]
-    pub fn export(self, window_bytes: u64) -> EtcdExport {
+    pub fn export(self, window_bytes: u64, logins: Option<Logins>) -> EtcdExport {
         let leases: Vec<_> = self.etcd.leases().iter().map(|(id, lease)| (*id, lease.ttl_s)).collect();
         // etcd lets a watch begin at the compacted revision. If the file lacks events of it, an empty revision follows.
         let revision = self.revision() + i64::from(!self.has_only_puts());
@@ -83,7 +83,7 @@ impl EtcdView<'_> {
             at: self.history.last_change().max(self.history.horizon(&[], None)),
             _running: Arc::downgrade(&self.etcd.exports),
             lease_bytes: size_of_val(leases.as_slice()) as u64,
-            outline: SnapshotOutline::new(revision, leases),
+            outline: SnapshotOutline::new(revision, leases, logins),
             file: None,
             window: OldestKeys { bytes_max: window_bytes, ..OldestKeys::default() },
             stage: ExportStage::Select(Span::all()),

@@ -54,7 +54,7 @@ pub(super) async fn answer(
             Ok(page(StatusCode::OK, &json!({ "etcdserver": server, "etcdcluster": cluster, "storage": cluster })))
         }
         "/metrics" => {
-            let call = Admitted::new(process, client, Method::Status, request.headers()).await;
+            let call = Admitted::new(process, client, Method::Status, request.headers());
             metrics_page::text(call).await.map(|text| plain_page(text, "text/plain; version=0.0.4"))
         }
         _ => match probes::answer(&process, &client, &uri, request.headers()).await {
@@ -84,7 +84,7 @@ async fn call(
         return Err(Fault::invalid("send the request with POST, and not from a web page"));
     }
     let flow = Arc::clone(&client.origin.flow);
-    let call = Admitted::new(process, client, method, &head.headers).await?;
+    let call = Admitted::new(process, client, method, &head.headers)?;
     let described = descriptor(method);
     let (input, output) = (described.input(), described.output());
     let bytes_max = call.process.config.etcd_request_bytes_max;

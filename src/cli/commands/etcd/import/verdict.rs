@@ -238,10 +238,7 @@ impl Facts<'_> {
                 "logins and certificates with the names {names} now get this store, and only their rights"
             ));
             if is_named && !self.plan.had_named_stores {
-                changes.push(
-                    "logins and certificates that name no user get the default store only if it has had a key"
-                        .to_owned(),
-                );
+                changes.push("logins and certificates that name no user are refused".to_owned());
             }
         }
         let has_way =
