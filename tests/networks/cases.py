@@ -211,6 +211,22 @@ def far_node_joins(cluster: Cluster) -> None:
     eventually("a further node", lambda: len(cluster.json(1, "node list")) > cluster.setup.nodes)
 
 
+def stranger(cluster: Cluster) -> None:
+    """An open cluster gets certificates instead of `--insecure`. Other machines then need a grant."""
+    outside = cluster.client_site
+    expect(cluster.can_write(outside), "that --insecure serves other machines")
+
+    kill(cluster.nodes[1])
+    cluster.make_certificates()
+    cluster.start(1)
+    cluster.wait_for_writes()
+    refused = cluster.run_plain(outside, "kv get k")
+    expect("other machines need a token" in refused.stderr, f"a refusal, but got {refused}")
+
+    cluster.must(1, "user set anonymous --admin *")
+    expect(cluster.run_plain(outside, "kv get k").returncode == 0, "that a grant by name holds everywhere")
+
+
 # The longest cases come first.
 CASES: dict[str, tuple[Callable[[Cluster], None], Setup]] = {
     "all-disks-hung": (all_disks_hung, Setup(settings=("raft.heartbeat_ms=50",))),
@@ -239,4 +255,5 @@ CASES: dict[str, tuple[Callable[[Cluster], None], Setup]] = {
         Setup(settings=SHORT_LOG, older=(2, 3), drained=1),
     ),
     "far-node-joins": (far_node_joins, Setup(tls=True)),
+    "stranger": (stranger, Setup(nodes=1)),
 }

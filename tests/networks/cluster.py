@@ -87,7 +87,7 @@ class Cluster:
         self.sites = range(1, setup.nodes + 1)
         self.client_site = setup.nodes + 1  # It has no node.
         self.nodes: dict[int, Popen[str]] = {}
-        self._tls = ["--tls", f"{bed.folder}/certificates/node"] if setup.tls else []
+        self._tls: list[str] = []
         if setup.names:
             self.names = NameServers(bed)
             self.names.records["all.test"] = [host(site) for site in self.sites]
@@ -95,8 +95,7 @@ class Cluster:
     def form(self) -> None:
         """Starts the nodes, and waits until each has its replicas and takes writes."""
         if self.setup.tls:
-            made = finish(self.bed.spawn(1, self.program, "cert", "new", self.bed.folder / "certificates", "localhost"))
-            made.check_returncode()
+            self.make_certificates()
         for site in self.sites:
             self.start(site)
         # The cluster begins with the feature level of the node that forms it.
@@ -106,6 +105,12 @@ class Cluster:
         if drained := self.setup.drained:
             eventually("a drain", lambda: self.works(first, f"node drain site{drained}"))
         self.wait_for_writes()
+
+    def make_certificates(self) -> None:
+        """Later starts and commands use them."""
+        folder = self.bed.folder / "certificates"
+        finish(self.bed.spawn(1, self.program, "cert", "new", folder, "localhost")).check_returncode()
+        self._tls = ["--tls", f"{folder}/node"]
 
     def is_whole(self) -> bool:
         """Whether each node finds the cluster healthy, with a replica in each site."""
@@ -138,6 +143,10 @@ class Cluster:
 
     def run(self, site: int, line: str, *paths: Path) -> CompletedProcess[str]:
         return finish(self.spawn(site, line, *paths))
+
+    def run_plain(self, site: int, line: str) -> CompletedProcess[str]:
+        """Runs a command at the first node, without a certificate."""
+        return finish(self.bed.spawn(site, self.program, *line.split(), "--endpoints", f"{host(1)}:{PORT}"))
 
     def works(self, site: int, line: str) -> bool:
         return self.run(site, line).returncode == 0
