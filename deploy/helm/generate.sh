@@ -49,7 +49,7 @@ END
 manifest kubernetes-backup.yaml backup backup-verify <<'END'
 # Backups of the cluster in kubernetes.yaml to S3, every six hours, and a check of the newest one every day. See docs/operate/backup.md.
 #
-#   (umask 077; openssl rand -hex 32 >backup.key)   # keep a copy away from the cluster: without it, nobody can restore
+#   (umask 077; set -C; openssl rand -hex 32 >backup.key)   # keep a copy away from the cluster: without it, nobody can restore
 #   kubectl create secret generic meridian-backup-key --from-file=backup.key
 #   kubectl create secret generic meridian-backup --from-literal=TARGET=s3://BUCKET/PATH \
 #     --from-literal=MERIDIAN_BACKUP_KEY_FILE=/etc/meridian/key/backup.key \

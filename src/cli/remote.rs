@@ -92,6 +92,8 @@ calls! {
     write(BatchRequest) -> BatchReply = Write, Batch;
     /// Reads one page of a range.
     scan(ScanRequest) -> ScanReply = Scan, Scan;
+    /// Makes a write session, which has the time of a node.
+    open_session(OpenSessionRequest) -> OpenSessionReply = OpenSession, OpenSession;
 }
 
 calls! {

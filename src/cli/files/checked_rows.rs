@@ -4,13 +4,13 @@
 //! leases: nobody would renew these.
 
 use super::{
+    cluster_clock::ClusterClock,
     duplicates::{Clash, Duplicates},
     loader::Skipped,
     records::Row,
     rows::{LineError, RowReader},
 };
 use crate::{row_end::RowEnd, text::KeyText};
-use meridian_env::{Clock as _, SystemClock};
 use std::io;
 
 const ADVICE_ABOUT_DUPLICATES: &str =
@@ -21,15 +21,16 @@ const ADVICE_ABOUT_DUPLICATES: &str =
 pub(crate) struct CheckedRows {
     pub(crate) reader: RowReader,
     keys: KeyText,
+    clock: ClusterClock,
     duplicates: Option<Duplicates>,
     /// The rows that were left out so far.
     pub(crate) skipped: Skipped,
 }
 
 impl CheckedRows {
-    pub(crate) fn new(reader: RowReader, keys: KeyText, allows_duplicates: bool) -> Self {
+    pub(crate) fn new(reader: RowReader, keys: KeyText, clock: ClusterClock, allows_duplicates: bool) -> Self {
         let duplicates = (!allows_duplicates).then(Duplicates::default);
-        Self { reader, keys, duplicates, skipped: Skipped::default() }
+        Self { reader, keys, clock, duplicates, skipped: Skipped::default() }
     }
 
     pub(crate) fn next_row(&mut self) -> Result<Option<Row>, LineError> {
@@ -40,7 +41,7 @@ impl CheckedRows {
                     self.skipped.leased += 1;
                     continue;
                 }
-                RowEnd::At(at_ms) if at_ms <= SystemClock.wall_ms() => {
+                RowEnd::At(at_ms) if at_ms <= self.clock.now_ms() => {
                     self.skipped.ended += 1;
                     continue;
                 }

@@ -13,18 +13,15 @@
 //! * a load that ends early names a line. All rows before it are written, or were replaced by a later row with the same
 //!   key. A second load that begins at that line gives the same rows as one whole load.
 
-use super::{key_hash::KeyHasher, records::Row, rows::LineError};
+use super::{cluster_clock::ClusterClock, key_hash::KeyHasher, records::Row, rows::LineError};
 use crate::{output::print_message, remote::Remote};
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _, stream::FuturesUnordered};
 use indicatif::{HumanCount, ProgressBar};
+use meridian_base::error::{Code, Error, ErrorKind, Outcome};
 use meridian_base::words::counted;
-use meridian_base::{
-    error::{Code, Error, ErrorKind, Outcome},
-    key::{VERSION_COUNTER_BITS, Version},
-};
 use meridian_client::router::Window;
-use meridian_env::{self as env, Clock as _, SystemClock};
+use meridian_env as env;
 use meridian_proto::v1;
 use std::{
     collections::{BTreeMap, HashSet, VecDeque},
@@ -104,9 +101,6 @@ pub(crate) struct Totals {
     pub(crate) rows: u64,
     pub(crate) bytes: u64,
     pub(crate) skipped: Skipped,
-    /// How far the clock of this machine is ahead of the cluster's, in milliseconds. It is known once a row with an end was
-    /// written.
-    pub(crate) clock_ahead_ms: Option<i64>,
 }
 
 /// How many batches may be in flight: half as many after a refusal, and one more after a round without refusals.
@@ -161,6 +155,7 @@ pub(crate) struct LoadOptions {
     pub(crate) patience: Duration,
     /// First line of the file to load.
     pub(crate) from_line: u64,
+    pub(crate) clock: ClusterClock,
 }
 
 /// A load in progress.
@@ -168,6 +163,7 @@ pub(crate) struct Loader {
     write: WriteBatch,
     keyspace: String,
     patience: Duration,
+    clock: ClusterClock,
     pace: Pace,
     window: Window,
     in_flight: FuturesUnordered<Sent>,
@@ -203,11 +199,12 @@ impl Loader {
     }
 
     fn with_writer(write: WriteBatch, options: LoadOptions, progress: ProgressBar) -> Self {
-        let LoadOptions { keyspace, concurrency, patience, from_line } = options;
+        let LoadOptions { keyspace, concurrency, patience, from_line, clock } = options;
         Self {
             write,
             keyspace,
             patience,
+            clock,
             pace: Pace::new(concurrency),
             window: Window::new(concurrency, BATCH_TIME),
             in_flight: FuturesUnordered::new(),
@@ -304,7 +301,7 @@ impl Loader {
             self.unwritten_keys.extend(rows.iter().map(|row| row.key.clone()));
             self.sent += 1;
             self.in_flight_lines.insert(self.sent, first_line(&rows));
-            let now_ms = SystemClock.wall_ms();
+            let now_ms = self.clock.now_ms();
             let items = rows.iter().map(|row| item_of(row, now_ms)).collect();
             let request = v1::BatchRequest { keyspace: self.keyspace.clone(), items, ..Default::default() };
             let answer = (self.write)(request);
@@ -316,7 +313,7 @@ impl Loader {
 
     /// Counts the written rows of a batch, and keeps the refused ones.
     fn on_answer(&mut self, step: u64, mut rows: Vec<Row>, answer: Result<v1::BatchReply, Error>) {
-        let results: Vec<Result<Version, Error>> = match answer {
+        let results: Vec<Result<(), Error>> = match answer {
             Ok(reply) => reply.items.into_iter().map(result_of).collect(),
             // The cluster can never accept one of the rows, and has written none. Sending the halves of the batch finds
             // the row.
@@ -332,10 +329,7 @@ impl Loader {
         let mut worst: Option<(Error, Row)> = None;
         for (row, result) in rows.into_iter().zip(results) {
             match result {
-                Ok(version) => {
-                    if row.expires.is_some() && version > 0 {
-                        self.totals.clock_ahead_ms.get_or_insert_with(|| ahead_ms(SystemClock.wall_ms(), version));
-                    }
+                Ok(()) => {
                     self.unwritten_keys.remove(&row.key);
                     self.totals.rows += 1 + row.replaced;
                     self.totals.bytes += (row.key.len() + row.value.len()) as u64;
@@ -398,15 +392,9 @@ pub(crate) fn item_of(row: &Row, now_ms: u64) -> v1::BatchItem {
     v1::BatchItem { op: Some(v1::batch_item::Op::Put(put)) }
 }
 
-/// How far a clock is ahead of the one that has given this version to a row.
-fn ahead_ms(now_ms: u64, version: Version) -> i64 {
-    now_ms.cast_signed().saturating_sub((version >> VERSION_COUNTER_BITS).cast_signed())
-}
-
-/// The version that the row has now.
-pub(crate) fn result_of(item: v1::BatchItemReply) -> Result<Version, Error> {
+pub(crate) fn result_of(item: v1::BatchItemReply) -> Result<(), Error> {
     match item.result {
-        Some(v1::batch_item_reply::Result::Write(reply)) => Ok(reply.version),
+        Some(v1::batch_item_reply::Result::Write(_)) => Ok(()),
         Some(v1::batch_item_reply::Result::Error(error)) => Err(error.into()),
         None => Err(no_answer()),
     }

@@ -86,8 +86,13 @@ fn expected(count: u64, repeat: u64) -> BTreeMap<Bytes, Bytes> {
 }
 
 fn loader(cluster: &Cluster, from_line: u64) -> Loader {
-    let options =
-        LoadOptions { keyspace: "k".to_owned(), concurrency: 8, patience: Duration::from_secs(60), from_line };
+    let options = LoadOptions {
+        keyspace: "k".to_owned(),
+        concurrency: 8,
+        patience: Duration::from_secs(60),
+        from_line,
+        clock: ClusterClock::default(),
+    };
     Loader::with_writer(write(cluster), options, ProgressBar::hidden())
 }
 
@@ -243,8 +248,25 @@ fn rows_are_written_with_the_time_that_is_left() {
     assert_eq!((ttl_ms(Some(1_000)), ttl_ms(Some(5))), (1, 1), "0 would make the row stay");
 }
 
-#[test]
-fn versions_show_whether_the_clock_of_this_machine_is_wrong() {
-    let written_at = meridian_base::key::version_at(100_000);
-    assert_eq!([100_000, 160_000, 40_000].map(|now_ms| ahead_ms(now_ms, written_at)), [0, 60_000, -60_000]);
+#[tokio::test(start_paused = true)]
+async fn a_ttl_is_measured_by_the_clock_of_the_cluster() {
+    const HOUR_MS: u64 = 3_600_000;
+    let clock = ClusterClock { ahead_ms: -24 * HOUR_MS.cast_signed() };
+    let options =
+        LoadOptions { keyspace: "k".to_owned(), concurrency: 1, patience: Duration::ZERO, from_line: 1, clock };
+    let sent = Arc::new(Mutex::new(Vec::new()));
+    let write: WriteBatch = Box::new({
+        let sent = Arc::clone(&sent);
+        move |request| {
+            sent.lock().extend(request.items);
+            Box::pin(std::future::pending())
+        }
+    });
+    let mut loader = Loader::with_writer(write, options, ProgressBar::hidden());
+
+    let expires = Some(clock.now_ms() + HOUR_MS);
+    loader.next = Some(vec![Row { key: "k".into(), value: "v".into(), expires, line: 1, replaced: 0 }]);
+    loader.send();
+    let Some(v1::batch_item::Op::Put(put)) = sent.lock().remove(0).op else { panic!("no put") };
+    assert!((HOUR_MS / 2..=HOUR_MS).contains(&put.ttl_ms), "{}", put.ttl_ms);
 }

@@ -1,6 +1,7 @@
 //! Reads and writes files of rows, and loads their rows into a cluster.
 
 pub(crate) mod checked_rows;
+pub(crate) mod cluster_clock;
 mod duplicates;
 pub mod encoding;
 mod key_hash;

@@ -160,7 +160,7 @@ fn months_are_not_silently_taken_for_minutes() {
     for verb in ["create", "follow"] {
         refuses(&cluster, &format!("backup {verb} {target} --keep 6M"), 2, "write 180d for months");
     }
-    refuses(&cluster, &format!("backup create {target} --keep 6m"), 0, "means minutes, not months");
+    refuses(&cluster, &format!("backup create {target} --keep 6m"), 2, "6min for minutes");
 }
 
 #[test]

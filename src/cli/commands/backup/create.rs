@@ -2,7 +2,7 @@
 
 use super::{
     common::{Effort, Place, json_of, keyspaces, kind_of, period},
-    keep::Keep,
+    keep::keep_ms,
     metrics_file::{Writer, begin_metric, write_metric},
     running,
     schedule::{News, Reporter},
@@ -36,8 +36,8 @@ pub struct Create {
     #[arg(long)]
     full: bool,
     /// Afterwards remove the backups and changes that are older than this, such as 30d, unless a younger one builds on them
-    #[arg(long, value_name = "DURATION")]
-    keep: Option<Keep>,
+    #[arg(long, value_name = "DURATION", value_parser = keep_ms)]
+    keep: Option<u64>,
     /// Copy the rows as they were at this time, such as -5m; the history must reach back to it
     #[arg(long, value_name = "TIME", allow_hyphen_values = true, value_parser = past::time, conflicts_with_all = ["keep", "metrics_file"])]
     at: Option<Time>,
@@ -129,7 +129,7 @@ async fn make(args: &Create, key: Option<Key>, cluster: &dyn Cluster, options: &
 
 pub(super) async fn create(args: &Create, options: &Options, output: &mut Output) -> Result<(), Failure> {
     begin_metric(Writer::Create, args.metrics_file.as_deref(), &args.place.target);
-    let keep_ms = args.keep.map(Keep::announce);
+    let keep_ms = args.keep;
     let Made { target, manifest, whole_ms } = if args.from_memory {
         let key = args.place.key()?;
         let admin = args.effort.connect(options).await?.client.admin();

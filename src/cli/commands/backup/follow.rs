@@ -3,7 +3,7 @@
 use super::{
     common::{Effort, Place, json_of, keyspaces, kind_of, period},
     create::{explain, missing_json},
-    keep::Keep,
+    keep::keep_ms,
     metrics_file::{Writer, begin_metric, write_metric},
     schedule::{News, Reporter},
 };
@@ -52,8 +52,8 @@ pub struct Follow {
     #[arg(long, value_name = "DURATION", default_value = "7d", value_parser = units::duration_ms)]
     full_every: u64,
     /// After each backup, remove the backups and changes that are not needed to go back this far, such as 30d
-    #[arg(long, value_name = "DURATION")]
-    keep: Option<Keep>,
+    #[arg(long, value_name = "DURATION", value_parser = keep_ms)]
+    keep: Option<u64>,
     /// Let backups have the users, too; needs the right admin on everything
     #[arg(long)]
     users: bool,
@@ -119,7 +119,7 @@ pub(super) async fn follow(args: &Follow, options: &Options, output: &mut Output
         every: args.every,
         behind_max: args.behind_max,
         backup_every: args.backup_every,
-        keep_ms: args.keep.map(Keep::announce),
+        keep_ms: args.keep,
     };
     let cluster = connect(args, options).await?;
     let reporter = Reporter::of_follow(&cluster.client, &args.place.target, options, asked.quiet_max().max(TELL_EVERY));

@@ -3,7 +3,7 @@
 mod common;
 mod create;
 mod follow;
-mod keep;
+pub(super) mod keep;
 mod list;
 mod lost;
 mod metrics_file;

@@ -2,7 +2,7 @@
 
 use super::{
     common::{VERIFY_PATIENCE, open_target},
-    keep::Keep,
+    keep::keep_ms,
     running,
 };
 use crate::{
@@ -22,15 +22,15 @@ pub struct Prune {
     /// A folder, or s3://BUCKET/PATH
     target: String,
     /// Keep all that is needed to go back this far from the newest backup, such as 30d
-    #[arg(long, value_name = "DURATION")]
-    keep: Keep,
+    #[arg(long, value_name = "DURATION", value_parser = keep_ms)]
+    keep: u64,
     /// Only show what would be removed
     #[arg(long)]
     dry_run: bool,
 }
 
 pub(super) async fn prune(args: &Prune, output: &mut Output) -> Result<(), Failure> {
-    let (keep_ms, target) = (args.keep.announce(), open_target(&args.target, false, VERIFY_PATIENCE)?);
+    let (keep_ms, target) = (args.keep, open_target(&args.target, false, VERIFY_PATIENCE)?);
     let timeline = Timeline::read(&target).await?;
     for (id, why) in &timeline.series.unreadable {
         print_message(&format!("warning: the backup {id} is kept, with all files that it may need, because {why}"));

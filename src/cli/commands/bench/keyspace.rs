@@ -2,7 +2,7 @@
 
 use crate::{commands::kv::load::signals, failure::Failure, options::Options, output::print_message, remote::Remote};
 use futures_util::StreamExt as _;
-use meridian_base::error::ErrorKind;
+use meridian_base::error::{Error, ErrorKind};
 use meridian_env as env;
 use meridian_proto::v1;
 
@@ -22,8 +22,9 @@ pub(crate) async fn in_own(
     match remote.create_keyspace(v1::CreateKeyspaceRequest { name: name.clone(), ..Default::default() }).await {
         Ok(_) => print_message(&format!("in the keyspace {name}, which is dropped at the end")),
         Err(error) if error.kind() == ErrorKind::PermissionDenied => {
-            print_message("this user may not create a keyspace, so the rows bench/… go to `default`, and stay there");
-            return work(options).await;
+            let advice = "name one with --keyspace; the rows bench/… there are overwritten, and stay";
+            let message = format!("this user may not create a keyspace for the benchmark: {advice}");
+            return Err(Error { message: message.into(), ..error }.into());
         }
         Err(error) => return Err(error.into()),
     }

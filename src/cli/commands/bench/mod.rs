@@ -21,6 +21,7 @@ use crate::{
     amounts,
     failure::Failure,
     files::{
+        cluster_clock::ClusterClock,
         loader::{Input, LoadOptions, Loader, StopReason},
         records::{Batch, Row},
     },
@@ -310,6 +311,7 @@ impl Workload {
     async fn write_keys(&self, remote: &Remote, options: &Options) -> Result<(), Failure> {
         let (to, mut rows) = mpsc::channel(1);
         let load_options = LoadOptions {
+            clock: ClusterClock::default(),
             keyspace: self.keyspace.clone(),
             concurrency: CONCURRENCY_DEFAULT,
             patience: options.retry_for(WRITE_KEYS_PATIENCE),

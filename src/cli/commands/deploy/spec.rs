@@ -1,12 +1,13 @@
 //! The cluster that the user asks for, from a file and flags, and the settings that follow from it for each host.
 
+use crate::commands::backup::keep::keep_ms;
 use crate::commands::{
     cert,
     start::config::{Layers, resolve},
 };
 use anyhow::{Context as _, anyhow, bail, ensure};
 use meridian_base::words::counted;
-use meridian_node::config::{NodeConfig, PORT_DEFAULT, Storage, is_node_name, units};
+use meridian_node::config::{NodeConfig, PORT_DEFAULT, Storage, is_node_name};
 use serde::{Deserialize, Serialize};
 use std::{
     collections::BTreeMap,
@@ -338,10 +339,7 @@ impl Backup {
             bail!("the unit for backups cannot write below {folder}; choose a target such as /mnt/backups/meridian");
         }
         if let Some(keep) = &self.keep {
-            ensure!(
-                units::duration_ms(keep).is_ok() && !keep.ends_with('M'),
-                "backup.keep must be a duration such as 30d"
-            );
+            keep_ms(keep).map_err(|why| anyhow::anyhow!("backup.keep must be a duration such as 30d: {why}"))?;
         }
         match &self.host {
             Some(host) if spec.position(host).is_none() => bail!("backup.host {host:?} is not one of the hosts"),

@@ -22,6 +22,8 @@ pub(super) struct Sample {
     pub(super) cells: Vec<String>,
     /// The spaces that were skipped behind its separators.
     spaces: usize,
+    /// The separators that a quote follows.
+    quotes: usize,
 }
 
 impl Sample {
@@ -107,16 +109,17 @@ impl Head {
             // The load finds this error again, and reports it.
             let Ok(count) = splitter.split(&mut text, b'\n', append_line) else { continue };
             let cells = splitter.cells().map(|cell| String::from_utf8_lossy(cell).trim().to_owned()).collect();
-            let row = Sample { line, next_line: line + count, cells, spaces: length - text.len() };
+            let quotes = text.windows(2).filter(|pair| *pair == [dialect.separator, b'"']).count();
+            let row = Sample { line, next_line: line + count, cells, spaces: length - text.len(), quotes };
             rows.extend(Some(row).filter(|row| row.filled() > 0));
         }
         Self { dialect, rows, first_line: skipped as u64 + 1, has_comments: false, rival: None }
     }
 
-    /// Whether a space follows every separator. The header may lack them.
+    /// Whether a space or a quote follows every separator. The header may lack them.
     fn is_spaced(&self) -> bool {
         let mut rows = self.rows.iter().skip(usize::from(self.rows.len() > 2) + self.after_titles());
-        rows.clone().any(|row| row.spaces > 0) && rows.all(|row| row.spaces + 1 >= row.filled())
+        rows.clone().any(|row| row.spaces > 0) && rows.all(|row| row.spaces + row.quotes + 1 >= row.filled())
     }
 
     /// How many of the lines above this table are comments. All begin with `#`, as a key may. So the comments end with the

@@ -205,7 +205,10 @@ impl<'a> Start<'a> {
             return Ok(None);
         }
         let flag = if doubtful.line == 1 { "--header".to_owned() } else { format!("--header={}", doubtful.line) };
-        Err(self.about(doubtful, &format!("may name the columns, or be a row; add {flag} or --no-header")))
+        let title =
+            (doubtful.line < first.line).then(|| format!("; if it is a title, also --from-line {}", first.line));
+        let advice = format!("add {flag} or --no-header{}", title.unwrap_or_default());
+        Err(self.about(doubtful, &format!("may name the columns, or be a row; {advice}")))
     }
 
     fn about(&self, row: &Sample, cause: &str) -> String {

@@ -124,6 +124,7 @@ fn tables_of_two_columns_give_the_same_rows_however_they_were_saved() {
         "id, name\nA-1, grüße\nB-2, \"12,50\"\n",
         "A-1;grüße\nB-2;12,50\n",
         "id;name\nA-1; grüße\nB-2; 12,50\n",
+        "id, name\nA-1, grüße\nB-2,\"12,50\"\n",
         "id\tname\t\nA-1\tgrüße\t\n\t\nB-2\t12,50\t\n",
         "A-1\tgrüße\n\nB-2\t12,50\n",
         "Stock\nKey\tValue\nA-1\tgrüße\nB-2\t12,50\n",

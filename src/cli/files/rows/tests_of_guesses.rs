@@ -211,6 +211,7 @@ fn the_first_line_is_a_header_or_a_row_only_on_evidence() {
         assert!(read_with(BYTES, &header(0), file).rows.ends_with(&format!("|{rows}")));
     }
     assert!(read("sensor,4,4,7\nmonday,0.5,1.5,2.5\n").error.contains("--header"));
+    assert!(read("Report,\n1,a\n2,b\n3,c\n").error.ends_with("if it is a title, also --from-line 2"));
     assert!(read("month,1,2,3\nrain,7,5,9\n").error.contains("--header"));
     needs("Zoo\nTier,Futter\nHund,Wurst\n", "line 2, `Tier,Futter`", &header(2), "Hund=Wurst");
 }

@@ -3,6 +3,7 @@
 use crate::{
     files::{
         checked_rows::CheckedRows,
+        cluster_clock::ClusterClock,
         loader::{Input, Skipped},
         records::{Batch, Row},
         rows::{LineError, ReadOptions, RowReader},
@@ -22,6 +23,7 @@ const READ_AHEAD: usize = 4;
 pub(super) struct RowBatcher {
     pub(super) options: ReadOptions,
     pub(super) keys: KeyText,
+    pub(super) clock: ClusterClock,
     /// Name of the file, for messages.
     pub(super) file: String,
     pub(super) progress: ProgressBar,
@@ -44,7 +46,7 @@ impl RowBatcher {
 
     pub(super) fn open(&self, file: impl Read + Send + 'static) -> Result<CheckedRows, LineError> {
         let reader = RowReader::open(self.progress.wrap_read(file), self.keys, &self.options)?;
-        Ok(CheckedRows::new(reader, self.keys, self.allows_duplicates || self.is_checked))
+        Ok(CheckedRows::new(reader, self.keys, self.clock, self.allows_duplicates || self.is_checked))
     }
 
     /// Reads a row, and prints the notes up to it.

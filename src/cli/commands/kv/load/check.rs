@@ -15,7 +15,6 @@ use crate::{
 };
 use futures_util::future::join_all;
 use meridian_base::error::Code;
-use meridian_env::{Clock as _, SystemClock};
 use meridian_proto::v1;
 use std::io::Read;
 use tokio::sync::oneshot;
@@ -31,6 +30,7 @@ pub(super) async fn check(
     keyspace: &str,
 ) -> Result<Result<(), StopReason>, Failure> {
     let (to, extremes) = oneshot::channel();
+    let clock = batcher.clock;
     let batcher = batcher.clone();
     std::thread::Builder::new().name("check".to_owned()).spawn(move || to.send(extreme_rows(&batcher, file)))?;
     let rows = match extremes.await.map_err(anyhow::Error::from)? {
@@ -39,9 +39,8 @@ pub(super) async fn check(
     };
 
     // The load itself retries after any other error, or reports it.
-    let answers = join_all(rows.iter().map(|row| remote.write(trial(keyspace, row)))).await;
-    let results =
-        answers.into_iter().map(|answer| answer?.items.into_iter().try_for_each(|item| result_of(item).map(drop)));
+    let answers = join_all(rows.iter().map(|row| remote.write(trial(keyspace, row, clock.now_ms())))).await;
+    let results = answers.into_iter().map(|answer| answer?.items.into_iter().try_for_each(result_of));
     let errors = rows.into_iter().zip(results).filter_map(|(row, result)| Some((row, result.err()?)));
     let mut refusals = errors.filter(|(_, error)| error.kind().code() == Code::InvalidArgument);
     Ok(refusals.next().map_or(Ok(()), |(row, error)| Err(StopReason::Refused(Box::new(error), Some(row)))))
@@ -66,8 +65,8 @@ fn extreme_rows(batcher: &RowBatcher, file: impl Read + Send + 'static) -> Resul
     Ok(rows)
 }
 
-fn trial(keyspace: &str, row: &Row) -> v1::BatchRequest {
-    let mut item = item_of(row, SystemClock.wall_ms());
+fn trial(keyspace: &str, row: &Row, now_ms: u64) -> v1::BatchRequest {
+    let mut item = item_of(row, now_ms);
     if let Some(v1::batch_item::Op::Put(put)) = &mut item.op {
         put.condition = Some(v1::Condition { must: Some(v1::condition::Must::Version(NO_ROWS_VERSION)) });
     }

@@ -14,6 +14,7 @@ use crate::{
     amounts::patience,
     failure::Failure,
     files::{
+        cluster_clock::ClusterClock,
         encoding,
         loader::{LoadOptions, Loader, Skipped, StopReason, Totals},
         records::Row,
@@ -32,7 +33,6 @@ use encoding_rs::Encoding;
 use futures_util::{Stream, StreamExt as _, stream};
 use indicatif::{HumanBytes, HumanCount, ProgressBar, ProgressStyle};
 use meridian_base::words::counted;
-use meridian_env::{Clock as _, SystemClock};
 use std::{
     fs::File,
     io,
@@ -46,8 +46,6 @@ use tokio::{
 
 /// Most batches in flight, by default.
 pub(crate) const CONCURRENCY_DEFAULT: usize = 8;
-/// A difference between the clocks of this machine and the cluster that a note is about.
-const CLOCK_OFF_MS: u64 = 10_000;
 
 /// Write all rows of a CSV, TSV or JSON file, or of an export of etcd or Consul
 #[derive(Args, Debug)]
@@ -149,11 +147,13 @@ pub async fn load(
     let (read_options, from_line) = (args.read_options()?, args.from_line);
     let file = if args.file.as_os_str() == "-" { "stdin".to_owned() } else { args.file.display().to_string() };
     let (input, size) = open(&args.file)?;
+    let clock = ClusterClock::read(remote).await?;
     let progress = progress_bar(size);
     let began = Instant::now();
     let batcher = RowBatcher {
         options: read_options,
         keys,
+        clock,
         file: file.clone(),
         progress: progress.clone(),
         allows_duplicates: args.replace,
@@ -173,7 +173,7 @@ pub async fn load(
         progress.finish_and_clear();
         let skipped = dry_run::print(&mut rows, keys, &options.keyspace, output).await?;
         let skipped = skipped.map_err(|error| refused(StopReason::LineError(error), &file, keys))?;
-        notes_about(skipped, SystemClock.wall_ms()).iter().for_each(|note| print_message(note));
+        notes_about(skipped, clock.now_ms()).iter().for_each(|note| print_message(note));
         return Ok(());
     }
 
@@ -182,13 +182,13 @@ pub async fn load(
         concurrency: args.concurrency as usize,
         patience: options.retry_for(args.patience),
         from_line,
+        clock,
     };
     let mut loader = Loader::new(remote.clone(), load_options, progress.clone());
     let result = loader.run(&mut rows, &mut signals()?).await;
     progress.finish_and_clear();
-    let Totals { skipped, clock_ahead_ms, .. } = loader.totals();
-    let notes = notes_about(skipped, SystemClock.wall_ms()).into_iter().chain(clock_ahead_ms.and_then(clock_note));
-    notes.for_each(|note| print_message(&note));
+    let skipped = loader.totals().skipped;
+    notes_about(skipped, clock.now_ms()).iter().for_each(|note| print_message(note));
     match result {
         Ok(()) => {
             if loader.totals().rows == 0 && skipped == Skipped::default() {
@@ -208,7 +208,7 @@ fn notes_about(skipped: Skipped, now_ms: u64) -> Vec<String> {
     };
     let ended = (skipped.ended > 0).then(|| {
         let (rows, now) = (rows(skipped.ended), utc_text(now_ms));
-        format!("note: {rows} had a time to live that has ended (the clock of this machine says {now})")
+        format!("note: {rows} had a time to live that has ended (the clock of the cluster says {now})")
     });
     let leased = (skipped.leased > 0).then(|| {
         let rows = rows(skipped.leased);
@@ -218,16 +218,6 @@ fn notes_about(skipped: Skipped, now_ms: u64) -> Vec<String> {
         )
     });
     ended.into_iter().chain(leased).collect()
-}
-
-/// Says that rows end at the wrong time, because the time that is left was computed with a wrong clock.
-fn clock_note(ahead_ms: i64) -> Option<String> {
-    let seconds = Some(ahead_ms.unsigned_abs()).filter(|ms| *ms >= CLOCK_OFF_MS)? / 1_000;
-    let (way, early) = if ahead_ms > 0 { ("ahead of", "early") } else { ("behind", "late") };
-    Some(format!(
-        "warning: the clock of this machine is {seconds} s {way} that of the cluster, so rows with a time to live end as much \
-         too {early}; set the clock, and load the file again"
-    ))
 }
 
 /// The error of a load that did not reach the end of its file: why it ended, what is written, and how to continue.
@@ -356,8 +346,15 @@ mod tests {
     fn inputs(file: &[u8]) -> (Vec<(u64, Option<u64>)>, Skipped) {
         let (keys, options) = (KeyText::new(KeyKind::Bytes), ReadOptions::default());
         let progress = ProgressBar::hidden();
-        let reader =
-            RowBatcher { options, keys, file: "f".to_owned(), progress, allows_duplicates: false, is_checked: false };
+        let reader = RowBatcher {
+            options,
+            keys,
+            clock: ClusterClock::default(),
+            file: "f".to_owned(),
+            progress,
+            allows_duplicates: false,
+            is_checked: false,
+        };
         let mut inputs = reader.start(io::Cursor::new(file.to_vec())).unwrap();
         let (mut all, mut skipped) = (Vec::new(), Skipped::default());
         loop {
@@ -395,13 +392,6 @@ mod tests {
         assert_eq!(notes(0, 0), "");
         assert!(notes(1, 0).contains("1 row was not loaded") && notes(1, 0).contains("1970-01-01T"), "{}", notes(1, 0));
         assert!(notes(3, 2_000).contains("3 rows") && notes(3, 2_000).contains("2,000 rows"), "{}", notes(3, 2_000));
-    }
-
-    #[test]
-    fn a_wrong_clock_is_reported() {
-        assert_eq!((clock_note(9_999), clock_note(-9_999)), (None, None));
-        assert!(clock_note(60_000).unwrap().contains("60 s ahead of") && clock_note(60_000).unwrap().contains("early"));
-        assert!(clock_note(-60_000).unwrap().contains("60 s behind"));
     }
 
     #[test]
