@@ -29,7 +29,7 @@ use std::{
     sync::Arc,
     time::Duration,
 };
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout, timeout_at};
 
 /// How long the process waits for answers. A node that is connected to another process of the same identity needs more
 /// than a second to answer, because it first waits to see whether that process ends.
@@ -79,7 +79,9 @@ impl Process {
             })
             .collect();
         let (mut agreed, mut old_awaited) = (0, old.is_some());
-        while let Some((address, answer)) = answers.next().await {
+        // Only the leaders know what this node has acknowledged. So the consent of others does not end the wait at once.
+        let mut until = Instant::now() + LOOK_UP_MAX + RESUME_MAX;
+        while let Ok(Some((address, answer))) = timeout_at(until, answers.next()).await {
             old_awaited &= old.as_deref() != Some(address.as_str());
             match answer {
                 Ok(reply) => {
@@ -93,7 +95,7 @@ impl Process {
                 Err(error) => tracing::debug!(%address, %error, "it cannot say whether this node may run"),
             }
             if agreed >= enough && !old_awaited {
-                break;
+                until = until.min(Instant::now() + RESUME_MAX);
             }
         }
         Ok(map)

@@ -5,12 +5,15 @@ use super::{
     identity::ids,
 };
 use crate::processes::advice::command_in;
-use futures_util::future::join_all;
+use futures_util::{StreamExt as _, future::join_all, stream};
+use rustix::process::{Pid, WaitOptions, waitpid};
 use std::{
     fs,
     path::{Path, PathBuf},
     process::{Child, Command, Stdio},
+    time::Duration,
 };
+use tokio::net::{TcpListener, TcpStream};
 
 /// A process that ends with the test.
 struct Running(Child);
@@ -22,7 +25,7 @@ impl Drop for Running {
     }
 }
 
-/// Copies files before folders. So in the copy of a running node, the log is not older than the rest.
+/// Copies a folder, with its files before its folders.
 pub(crate) fn copy(from: &Path, to: &Path) {
     fs::create_dir_all(to).unwrap();
     let mut entries: Vec<_> = fs::read_dir(from).unwrap().map(|entry| entry.unwrap()).collect();
@@ -38,10 +41,14 @@ pub(crate) fn copy(from: &Path, to: &Path) {
     }
 }
 
-/// Copies the data directory of a node.
+/// Copies the data directory of a running node at one moment. Otherwise its files could disagree, and count as damaged.
 fn copied(fleet: &Fleet, index: usize) -> PathBuf {
     let to = fleet.data(index).with_extension("copy");
+    fleet.pause(index);
+    let pid = Pid::from_raw(fleet.process(index).cast_signed());
+    waitpid(pid, WaitOptions::UNTRACED).unwrap();
     copy(&fleet.data(index), &to);
+    fleet.resume(index);
     to
 }
 
@@ -132,6 +139,40 @@ async fn an_old_copy_that_lacks_acknowledged_entries_is_refused() {
     fleet.start_all();
     fleet.healthy().await;
     assert_eq!(rows.count(..).deadline(PATIENCE).await.unwrap(), 64);
+}
+
+/// Connects each client of a proxy to an address, after the other nodes have had time to answer.
+async fn pass_on_late(proxy: &TcpListener, address: &str) {
+    let clients = stream::repeat(()).then(async |()| proxy.accept().await.unwrap().0);
+    let pass_on = async |mut client: TcpStream| {
+        tokio::time::sleep(Duration::from_millis(300)).await;
+        let mut node = TcpStream::connect(address).await.unwrap();
+        let _closed = tokio::io::copy_bidirectional(&mut client, &mut node).await;
+    };
+    clients.for_each_concurrent(None, pass_on).await;
+}
+
+#[tokio::test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
+async fn an_old_copy_is_refused_although_the_leader_answers_last() {
+    let mut fleet = Fleet::start(3, &[]).await;
+    fleet.ok(&["node", "drain", &fleet.address(2)]);
+    let copy = copied(&fleet, 2);
+    fleet.ok(&["kv", "put", "k", "v"]);
+    crate::processes::storage::rescue::replicated(&fleet).await;
+    fleet.terminate(2).await;
+
+    let partition: serde_json::Value = serde_json::from_slice(&fleet.ok(&["partition", "list", "-o", "json"])).unwrap();
+    let (address, ..) = ids(&fleet).await.into_iter().find(|(_, id, _)| partition["leader"] == *id).unwrap();
+    let proxy = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let mut command = elsewhere(&fleet, &copy);
+    command.args(["--advertise", &fleet.address(2), "--dial", &format!("{address}={}", proxy.local_addr().unwrap())]);
+
+    let refusal = tokio::select! {
+        refusal = refused(command) => refusal,
+        () = pass_on_late(&proxy, &address) => unreachable!("the proxy goes on"),
+    };
+    assert_refused(refusal, &["IDENTITY_MISMATCH", "has acknowledged the log"]);
 }
 
 #[tokio::test]
