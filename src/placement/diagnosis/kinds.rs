@@ -258,7 +258,7 @@ kinds! {
     EtcdRevisionLarge = "etcd_revision_large", "../use/etcd-backups.md#the-way-down", Warning => None;
     /// Shared roles or `root` give permissions across etcd stores.
     EtcdRolesCross = "etcd_roles_cross", "upgrade.md#shared-roles", Warning => None;
-    /// Clients use the default etcd store under names that no user has.
+    /// Clients of etcd's API are refused under names that no user has.
     EtcdNamesUnknown = "etcd_names_unknown", "../use/etcd-users.md#unknown-names-in-an-open-cluster", Warning => None;
 }
 

@@ -65,6 +65,12 @@ fn a_client_of_the_default_store_keeps_its_name() {
     setup.etcdctl(&neighbour, "put mine 1").unwrap();
     drop(following);
     let result = setup.import(&format!("{address} --store t1 --idle 0s"));
+    assert_eq!(result["users"], json!({}));
+    assert!(result["not_copied"].to_string().contains("would be refused once a named store has a user"), "{result}");
+    assert_eq!(setup.etcdctl(&neighbour, "get mine").unwrap(), "mine\n1\n");
+
+    setup.meridian("user add neighbour --write _etcd").unwrap();
+    let result = setup.import(&format!("{address} --store t2 --idle 0s"));
     assert_eq!(result["users"], json!({ "other": "other" }));
     assert!(
         result["changes_for_others"][0].as_str().unwrap().contains("the names other now get this store"),

@@ -6,7 +6,10 @@ use super::{
     stores::tenant,
     support::{Caller, range, start},
 };
-use crate::support::{PATIENCE, eventually, virtual_time};
+use crate::{
+    ports::access::add,
+    support::{PATIENCE, eventually, virtual_time},
+};
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use futures_util::{SinkExt as _, StreamExt as _};
 use meridian::env::net;
@@ -135,8 +138,9 @@ async fn no_form_of_a_token_is_ignored() {
         }
     }
 
-    // A login for a proxy is ignored, unless it names a user with a store.
-    for (login, status) in [("proxy:secret", 200), ("shop:secret", 401)] {
+    // Beside a tenant, an unknown login may be a mistyped one. That of a proxy needs a user without a store.
+    add(&cluster.client().await, "proxy", &[]).await;
+    for (login, status) in [("proxy:secret", 200), ("shop:secret", 401), ("shpo:secret", 401)] {
         let head = format!("authorization: Basic {}\r\n", BASE64_STANDARD.encode(login));
         assert_eq!(post(address, "/v3/kv/range", &head, &put.to_string()).await.0, status, "{login}");
     }
