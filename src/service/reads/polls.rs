@@ -140,11 +140,13 @@ impl Call<'_> {
         let page = page.map_err(|none| self.explain(none))?;
         metrics::counter!(telemetry::WATCH_CHANGES_TOTAL).increment(changes.len() as u64);
         let is_resolved = query.until > 0 && page.position.version >= query.until && page.position.key.is_none();
-        if page.count > 0 || page.more || is_resolved || Instant::now() >= until {
+        // After a split, the watcher must learn at once that it has to ask the new partition, too.
+        let is_narrowed = page.covered != spec.span
+            || page.covered_tokens.is_some_and(|covered| covered != spec.tokens.unwrap_or(Tokens::ALL));
+        if page.count > 0 || page.more || is_resolved || is_narrowed || Instant::now() >= until {
             return Ok(Some(reply(page, changes, query, read)));
         }
-        // If the partition grows by a merge while this waits, the new keys are not at this position.
-        (spec.span, spec.tokens, spec.after) = (page.covered, page.covered_tokens, page.position);
+        spec.after = page.position;
         Ok(None)
     }
 
