@@ -154,7 +154,10 @@ impl Extra {
 fn encode_history(history: &Exported) -> Vec<u8> {
     let mut out = Vec::new();
     put_u64(&mut out, history.horizon);
-    history.changes.iter().for_each(|(version, key, before)| put_change(&mut out, *version, key, before.as_ref()));
+    history
+        .changes
+        .iter()
+        .for_each(|(version, key, before)| put_change(&mut out, *version, key, before.as_ref().map(PackedRow::row)));
     out
 }
 
@@ -167,7 +170,7 @@ fn decode_history(reader: &mut Reader<'_>) -> Result<Exported, DecodeError> {
 }
 
 /// Encodes a change of a row: its version and key, and the row before it.
-pub(super) fn put_change(out: &mut Vec<u8>, version: Version, key: &[u8], before: Option<&PackedRow>) {
+pub(super) fn put_change(out: &mut Vec<u8>, version: Version, key: &[u8], before: Option<RowRef<'_>>) {
     put_u64(out, version);
     put_bytes(out, key);
     out.extend_from_slice(&[u8::from(before.is_some())]);
@@ -175,8 +178,7 @@ pub(super) fn put_change(out: &mut Vec<u8>, version: Version, key: &[u8], before
 }
 
 /// Encodes an old row without its key.
-pub(super) fn put_row(out: &mut Vec<u8>, row: &PackedRow) {
-    let row = row.row();
+pub(super) fn put_row(out: &mut Vec<u8>, row: RowRef<'_>) {
     put_u64(out, row.version);
     put_u64(out, row.expiry.at_ms);
     put_u64(out, row.expiry.lease);

@@ -37,7 +37,9 @@ use super::lock::Keys;
 use super::records::Records;
 use super::session::{Clients, SessionLimits, Sessions};
 use super::state::State;
-use super::table::{HeldRanges, History, HoldId, Horizons, PackedRow, Position, Recorded, Table, decode_row};
+use super::table::{
+    HeldRanges, History, HoldId, Horizons, PackedRow, Position, Recorded, RowBefore, Table, decode_row,
+};
 use bytes::Bytes;
 use meridian_base::key::{Layout, Span, Version};
 use meridian_base::plant::{Bug, planted};
@@ -146,6 +148,7 @@ pub(super) struct RunningSnapshot {
     changes_until: Option<Version>,
     /// Whether its format can have holds of ranges.
     has_holds: bool,
+    layout: Layout,
 }
 
 impl RunningSnapshot {
@@ -196,6 +199,7 @@ impl RunningSnapshot {
             digest,
             changes_until,
             has_holds,
+            layout: state.bounds.layout(),
         }
     }
 
@@ -250,7 +254,7 @@ impl RunningSnapshot {
             // They come after the changes, because some of these may have been forgotten meanwhile.
             if let Some((history, until)) = table.history().zip(self.changes_until) {
                 let mut frame = begin_frame(HORIZONS);
-                for (from, horizon) in history.horizons() {
+                for (from, horizon) in &history.horizons(self.layout) {
                     put_bytes(&mut frame, from);
                     // The later changes are in the log, which the replica applies after the snapshot.
                     put_u64(&mut frame, until.min(*horizon));
@@ -293,7 +297,7 @@ impl RunningSnapshot {
             if last.is_some() && frame.len() >= bytes_max {
                 break;
             }
-            put_change(&mut frame, version, key, before);
+            put_change(&mut frame, version, key, before.map(RowBefore::row));
             last = Some((version, key));
         }
         let (version, key) = last?;
@@ -339,7 +343,7 @@ fn next_held_rows(
         }
         id.encode(&mut frame);
         put_bytes(&mut frame, key);
-        put_row(&mut frame, row);
+        put_row(&mut frame, row.row());
         last = Some((id, key));
     }
     last.map(|(id, key)| ((id.clone(), Bytes::copy_from_slice(key)), frame))

@@ -2,7 +2,7 @@
 
 use super::Store;
 use crate::bounds::NotOwned;
-use crate::table::{Change, PackedRow, Position};
+use crate::table::{Change, Position, RowBefore};
 use bytes::Bytes;
 use meridian_base::key::{Layout, Span, Tokens, Version};
 use meridian_base::plant::{Bug, planted};
@@ -71,12 +71,12 @@ impl Store {
         let (mut found, mut bytes, mut last) = (Vec::new(), 0, None);
         let mut more = false;
         let table = &self.state.table;
-        let changes = table.history().into_iter().flat_map(|history| history.after(&spec.after));
+        let changes = table.history().into_iter().flat_map(|history| history.after_for(&spec.after, &part.span));
         let until = self.changes_until(&part.span);
         let changes = changes.take_while(|(version, ..)| *version <= until);
         for (examined, (version, key, before)) in changes.enumerate() {
             if is_wanted(key) {
-                let (row, before) = (table.row_after(key, version), before.map(PackedRow::row));
+                let (row, before) = (table.row_after(key, version), before.map(RowBefore::row));
                 let change = Change { key, version, row, before };
                 bytes += size(&change);
                 if found.len() >= spec.count_max.max(1) || bytes > spec.bytes_max && !found.is_empty() {
@@ -109,19 +109,25 @@ impl Store {
     pub(super) fn horizon(&self, span: &Span, tokens: Option<Tokens>) -> Option<Version> {
         let history = self.state.table.history()?;
         Some(match (self.layout(), tokens) {
-            (Layout::Ordered, _) => history.horizon(&span.start, span.end.as_deref()),
+            (Layout::Ordered, _) => history.horizon_of_keys(&span.start, span.end.as_deref(), span),
             (Layout::Hashed, Some(tokens)) => {
                 let end = tokens.last.checked_add(1).map(u64::to_be_bytes);
-                history.horizon(&tokens.first.to_be_bytes(), end.as_ref().map(<[u8; 8]>::as_slice))
+                history.horizon_of_keys(&tokens.first.to_be_bytes(), end.as_ref().map(<[u8; 8]>::as_slice), span)
             }
-            (Layout::Hashed, None) => history.horizon(&[], None),
+            (Layout::Hashed, None) => history.horizon_of_keys(&[], None, span),
         })
     }
 
-    /// Version and key of each change after this version, in order. Nothing if no changes are remembered.
+    /// Version and key of each change after this version, in order, but for those of [`Self::cleared_after`]. Nothing if
+    /// no changes are remembered.
     pub fn changed_after(&self, version: Version) -> impl Iterator<Item = (Version, &[u8])> {
-        let changes = self.state.table.history().map(|history| history.after(&Position::after(version)));
+        let changes = self.state.table.history().map(|history| history.single_after(&Position::after(version)));
         changes.into_iter().flatten().map(|(version, key, _)| (version, key))
+    }
+
+    /// Version and keys of each deletion of many rows after this version. Nothing if no changes are remembered.
+    pub fn cleared_after(&self, version: Version) -> impl Iterator<Item = (Version, &Span)> {
+        self.state.table.history().into_iter().flat_map(move |history| history.cleared_after(version))
     }
 
     /// The hold with this id, if the partition has it.

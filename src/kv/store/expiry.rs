@@ -101,7 +101,7 @@ impl Store {
     /// compaction needs further entries.
     fn next_history_end_ms(&self) -> Option<u64> {
         let extra = self.state.extra.as_ref()?;
-        let (oldest, _) = self.changed_after(0).next()?;
+        let oldest = self.state.table.history()?.oldest_version()?;
         let is_needed = extra.etcd.as_ref().is_some_and(|etcd| oldest > etcd.needless_until());
         let window_ms = extra.holds().values().map(|hold| hold.window_ms).max();
         (!is_needed).then(|| due_ms(oldest, window_ms.unwrap_or(0)))

@@ -242,7 +242,7 @@ impl Store {
             let is_unchanged = self.last_version() <= at && !table.may_have_lost(&part.span, at, |_| true);
             return is_unchanged.then_some(0);
         };
-        let changes = || history.after(&Position::after(at));
+        let changes = || history.after_for(&Position::after(at), &part.span);
         if changes().nth(changes_max.min(SCAN_EXAMINED_MAX) as usize).is_some() {
             return None;
         }

@@ -22,7 +22,7 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 /// Bytes that a change takes besides its key and the row before it.
-const ENTRY_BYTES: u64 = 128;
+pub(super) const ENTRY_BYTES: u64 = 128;
 /// Moving or forgetting a change takes about as long as copying this many bytes.
 pub(super) const CHANGE_EFFORT_BYTES: u64 = 512;
 /// The changes that one step sorts.
@@ -133,12 +133,12 @@ impl Changes {
         self.sides.into_iter().flat_map(|side| side.by_version)
     }
 
-    /// The row before the first change of a key after this version, if there is such a change.
-    pub(super) fn before_next(&self, key: Key, version: Version) -> Option<Option<&PackedRow>> {
+    /// The first change of a key after this version: its version, and the row before it.
+    pub(super) fn next_of(&self, key: Key, version: Version) -> Option<(Version, Option<&PackedRow>)> {
         let from = (key, version);
         let (_, next) = self.next_by_key(Excluded(&from), false).filter(|(next, _)| *next == from.0)?;
         let id = (*next, from.0);
-        self.sides.iter().find_map(|side| side.by_version.get(&id)).map(Option::as_ref)
+        self.sides.iter().find_map(|side| side.by_version.get(&id)).map(|before| (*next, before.as_ref()))
     }
 
     /// The first change from `edge` on in the order of keys, or the last one before it.

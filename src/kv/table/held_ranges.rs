@@ -13,6 +13,7 @@
 use super::{
     Garbage,
     changes::{Key, entry_bytes},
+    cleared::ClearedRange,
     row::{PackedRow, StoredRow},
 };
 use crate::codec::{DecodeError, Reader, copy, copy_span, put_bytes, put_span, put_u64};
@@ -127,6 +128,25 @@ impl HeldRange {
         }
     }
 
+    fn needs(&self, cleared: &ClearedRange) -> bool {
+        self.hold.at < cleared.version && self.hold.keys.overlaps(&cleared.keys)
+    }
+
+    /// Takes the rows of a deletion until it has `bytes_max`, and is narrowed to those that fit.
+    fn keep_cleared(&mut self, cleared: &ClearedRange, bytes_max: u64) {
+        let RangeHold { at, reverse, .. } = self.hold;
+        // The scan needs its last rows for the longest time.
+        for row in cleared.rows(&self.hold.keys, !reverse).filter(|row| row.row().version <= at) {
+            if self.bytes >= bytes_max {
+                self.hold.keys = self.hold.keys.after_key(row.key(), reverse);
+                self.rows.retain(|key, _| self.hold.keys.contains(key));
+                self.bytes = bytes_of(&self.rows);
+                return;
+            }
+            self.insert(row.key().into(), row.to_packed());
+        }
+    }
+
     /// Removes the positions from `at` on, and returns them as a hold of their own.
     fn split_off(&mut self, at: &[u8], layout: Layout) -> Self {
         let later = Span::new(Bytes::copy_from_slice(at), None);
@@ -213,6 +233,20 @@ impl HeldRanges {
                 held.insert(Key::clone(key), before.clone());
                 self.bytes += held.bytes;
             }
+        }
+    }
+
+    /// Whether a hold may need rows of this deletion.
+    pub(super) fn needs(&self, cleared: &ClearedRange) -> bool {
+        self.holds.values().any(|held| held.needs(cleared))
+    }
+
+    /// As [`Self::keep`], for the rows of a deletion. Holds are narrowed instead of growing beyond `bytes_max` together.
+    pub(super) fn keep_cleared(&mut self, cleared: &ClearedRange, bytes_max: u64) {
+        for held in self.holds.values_mut().filter(|held| held.needs(cleared)) {
+            self.bytes -= held.bytes;
+            held.keep_cleared(cleared, bytes_max.saturating_sub(self.bytes));
+            self.bytes += held.bytes;
         }
     }
 

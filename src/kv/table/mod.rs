@@ -16,6 +16,7 @@
 //! | `scrub` | compares the rows with their sums |
 //! | `changes` | the two indexes of a history, and how they are sorted for a split |
 //! | `history` | what has changed lately, for clients that watch keys |
+//! | `cleared` | the large range deletions in a history, as whole blocks |
 //! | `held_ranges` | the old rows that long scans need, and that the history has forgotten |
 //! | `removals` | which rows were removed last, for transactions that have read a range |
 //! | this one | [`Table`]: the tree, and all that has to follow its changes |
@@ -23,6 +24,7 @@
 mod block;
 mod buffers;
 mod changes;
+mod cleared;
 mod compaction;
 mod ends;
 mod held_ranges;
@@ -41,7 +43,7 @@ mod undo;
 pub use held_ranges::RangeHold;
 pub(super) use held_ranges::{HeldRanges, HeldRows, HoldId};
 pub use history::{Change, HISTORY_BYTES_MIN, Position};
-pub(super) use history::{Exported, History, Horizons, Recorded};
+pub(super) use history::{Exported, History, Horizons, Recorded, RowBefore};
 pub use row::{Expiry, Row, RowRef};
 pub(super) use row::{PackedRow, StoredRow};
 pub use scrub::Scrubbed;
@@ -59,7 +61,7 @@ use meridian_base::{
     plant::{Bug, planted},
 };
 use removals::{REMOVALS_MAX, Removals};
-use std::fmt::Debug;
+use std::{fmt::Debug, sync::Arc};
 use tree::{ALL, Keys, Tree};
 use undo::UndoLog;
 
@@ -328,7 +330,7 @@ impl Table {
     }
 
     /// Removes all rows of a span, which must not be empty, and returns their number. Many rows are cut out of the tree without a
-    /// look at each, unless the history needs them. They then wait for [`Self::take_garbage`].
+    /// look at each. The history and a freeze take their blocks. Otherwise these wait for [`Self::take_garbage`].
     pub(super) fn remove_all(&mut self, span: &Span, version: Version) -> u64 {
         let count = self.count(span);
         if count <= REMOVALS_MAX as u64 {
@@ -339,21 +341,23 @@ impl Table {
         if cut.sums().expiring > 0 {
             self.ends.extract(|key| span.contains(key), 0);
         }
-        match (&mut self.undo, &mut self.history) {
-            (undo, Some(history)) => cut.drain(|key, row| {
-                if let Some(undo) = undo.as_mut().filter(|undo| undo.needs(key)) {
-                    undo.save(key, Some(row.clone()));
-                }
-                history.record(key, version, Some(row));
-            }),
-            (Some(undo), None) => self.garbage.0.push(Box::new(undo.save_piece(copy_span(span), cut))),
-            (None, None) => self.garbage.0.push(Box::new(cut)),
+
+        let mut cut = Arc::new(cut);
+        if let Some(history) = &mut self.history {
+            history.record_cleared(version, Arc::clone(&cut));
         }
+        if let Some(undo) = &mut self.undo {
+            cut = undo.save_piece(copy_span(span), cut);
+        }
+        self.garbage.0.push(Box::new(cut));
         count
     }
 
     /// See [`Store::take_garbage`](crate::Store::take_garbage).
     pub(super) fn take_garbage(&mut self) -> Option<Garbage> {
+        if let Some(blocks) = self.history.as_mut().and_then(|history| history.take_needless_blocks()) {
+            self.garbage.0.push(Box::new(blocks));
+        }
         (!self.garbage.0.is_empty()).then(|| std::mem::take(&mut self.garbage))
     }
 
@@ -489,7 +493,7 @@ impl Table {
     }
 
     /// What a change in the history did to the number of rows: 1, 0 or -1. `before` is the row before it.
-    pub(super) fn rows_added_by(&self, key: &[u8], version: Version, before: Option<&PackedRow>) -> i64 {
+    pub(super) fn rows_added_by(&self, key: &[u8], version: Version, before: Option<RowBefore<'_>>) -> i64 {
         match before {
             None => 1,
             Some(_) => -i64::from(self.row_after(key, version).is_none()),

@@ -17,7 +17,7 @@ use super::compaction::{Allowance, can_wait};
 use super::ends::earlier;
 use super::keys::SortedKeys;
 use super::leaf::{Leaf, Probe};
-use super::row::{PREFETCH_LINES, PackedRow, RowRef, StoredRow, prefetch_line};
+use super::row::{PREFETCH_LINES, RowRef, StoredRow, prefetch_line};
 use super::shelves::Shelves;
 use super::sums::{Memory, Sums};
 use crate::upkeep_quota::UpkeepQuota;
@@ -339,17 +339,6 @@ impl Tree {
             first => {
                 let rest = self.split_blocks_off(first);
                 std::mem::replace(self, rest)
-            }
-        }
-    }
-
-    /// Passes each row with its key to `take`, in order, and frees each block as soon as it is done with it.
-    pub(super) fn drain(self, mut take: impl FnMut(&[u8], PackedRow)) {
-        let mut key = Vec::new();
-        for Block { leaves, mut buffers, .. } in self.blocks {
-            for place in leaves.iter().flat_map(Leaf::places) {
-                buffers.key(*place).clone_into(&mut key);
-                take(&key, buffers.remove(*place, true).expect("the row is needed"));
             }
         }
     }

@@ -25,6 +25,7 @@ use meridian_base::key::{Span, successor};
 use meridian_base::plant::{Bug, planted};
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Included};
+use std::sync::Arc;
 
 /// Most pieces. Each write looks at all of them. The rows of further ranges are saved one by one.
 const PIECES_MAX: usize = if cfg!(test) { 3 } else { 16 };
@@ -40,14 +41,19 @@ pub(super) struct UndoLog {
     end: Bytes,
     /// Changed rows from the cursor on; `None` for a key that had no row.
     rows: BTreeMap<Box<[u8]>, Option<PackedRow>>,
-    /// Deleted ranges with the rows that they had, the oldest first.
-    pieces: Vec<(Span, Tree)>,
+    /// Deleted ranges with the rows that they had, the oldest first. The history may share them.
+    pieces: Vec<(Span, Arc<Tree>)>,
     /// Bytes of memory that `rows` holds.
     rows_bytes: usize,
 }
 
 fn entry_bytes(key: &[u8], row: Option<&PackedRow>) -> usize {
     ENTRY_BYTES + key.len() + row.map_or(0, |row| row.bytes().len())
+}
+
+/// Takes the blocks before the cursor out of a piece, unless the history still needs them.
+fn take_passed(piece: &mut Arc<Tree>, cursor: &[u8]) -> Tree {
+    Arc::get_mut(piece).map(|tree| tree.take_blocks_before(cursor)).unwrap_or_default()
 }
 
 impl UndoLog {
@@ -76,15 +82,15 @@ impl UndoLog {
     }
 
     /// Saves the rows that were cut out of a span. Returns those that it does not keep.
-    pub(super) fn save_piece(&mut self, span: Span, mut cut: Tree) -> Tree {
+    pub(super) fn save_piece(&mut self, span: Span, mut cut: Arc<Tree>) -> Arc<Tree> {
         let ahead = span.intersect(&Span::new(self.cursor.clone(), Some(self.end.clone())));
         if ahead.is_empty() {
             return cut;
         }
         if self.pieces.len() < PIECES_MAX {
-            let passed = cut.take_blocks_before(&self.cursor);
+            let passed = take_passed(&mut cut, &self.cursor);
             self.pieces.push((span, cut));
-            return passed;
+            return Arc::new(passed);
         }
         for row in cut.range((&ahead.start, ahead.end.as_deref()), true) {
             if self.needs(row.key()) {
@@ -111,7 +117,7 @@ impl UndoLog {
             first.remove();
         }
         // So the memory of a piece returns bit by bit, and no call frees much of it.
-        self.pieces.iter_mut().for_each(|(_, tree)| drop(tree.take_blocks_before(&self.cursor)));
+        self.pieces.iter_mut().for_each(|(_, tree)| drop(take_passed(tree, &self.cursor)));
         true
     }
 
@@ -123,7 +129,7 @@ impl UndoLog {
         edges.sort_unstable();
         edges.dedup();
         let source =
-            |key: &[u8]| self.pieces.iter().find(|(span, _)| span.contains(key)).map_or(current, |(_, tree)| tree);
+            |key: &[u8]| self.pieces.iter().find(|(span, _)| span.contains(key)).map_or(current, |(_, tree)| &**tree);
         edges.windows(2).map(|pair| (source(pair[0]), (&**pair[0], Some(&**pair[1])))).collect()
     }
 

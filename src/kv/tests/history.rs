@@ -365,3 +365,167 @@ fn the_bytes_of_a_history_include_the_replaced_rows() {
     log.single(delete("a"));
     assert!(log.store.history_bytes() > 5_000);
 }
+
+const NUMBERED_ROWS: usize = 60;
+
+fn numbered(number: usize) -> Bytes {
+    format!("{number:02}").into()
+}
+
+fn numbered_span(first: usize, count: usize) -> Span {
+    Span::new(numbered(first), Some(numbered((first + count).min(99))))
+}
+
+fn clear(span: Span) -> Write {
+    Write { session: None, op: Op::DeleteRange { span, tokens: None, versioned: true } }
+}
+
+fn fill(first: usize, count: usize) -> Vec<Write> {
+    let numbers = first..NUMBERED_ROWS.min(first + count);
+    numbers.map(|number| Write { session: None, op: Op::Single(put(numbered(number), "v")) }).collect()
+}
+
+/// What happens to a partition between deletions of many rows.
+#[derive(Clone, Debug)]
+enum Event {
+    Fill(usize, usize),
+    Clear(usize, usize),
+    Shrink(u64),
+    /// A split at this share of the positions, and then a merge with a history of this many bytes.
+    Reshape(u8, u64),
+    /// The history forgets by age.
+    Wait,
+    /// These rows are deleted while the snapshot is taken.
+    Restart(usize, usize),
+}
+
+fn any_event() -> impl Strategy<Value = Event> {
+    let rows = || (0..NUMBERED_ROWS, 1..NUMBERED_ROWS);
+    prop_oneof![
+        5 => rows().prop_map(|(first, count)| Event::Fill(first, count)),
+        6 => rows().prop_map(|(first, count)| Event::Clear(first, count)),
+        1 => (0..40_000_u64).prop_map(Event::Shrink),
+        1 => (1..u8::MAX, prop_oneof![Just(u64::MAX), 0..20_000_u64]).prop_map(|(at, most)| Event::Reshape(at, most)),
+        1 => Just(Event::Wait),
+        1 => rows().prop_map(|(first, count)| Event::Restart(first, count)),
+    ]
+}
+
+/// Checks that the changes of a span and its earlier rows are right, or refused. Returns whether the changes are known.
+fn check_since(store: &Store, span: &Span, (at, rows): &(Version, Vec<(Bytes, Row)>), all: &[Seen]) -> bool {
+    let is_here = |key: &Bytes| span.contains(key) && store.span().contains(&position(store.layout(), key));
+    let want: Vec<_> =
+        rows.iter().filter(|(key, _)| is_here(key)).map(|(key, row)| (key.clone(), row.version)).collect();
+    for reverse in [false, true] {
+        let spec = ScanSpec { reverse, ..everything(span.clone()) };
+        let mut got = Vec::new();
+        let take = |row: ScannedRow<'_>| got.push((Bytes::copy_from_slice(row.parts().0), row.parts().1.version));
+        if store.scan_exactly(&spec, Some(*at), take).is_ok() {
+            assert!(if reverse { got.iter().rev().eq(&want) } else { got == want }, "at {at}: {got:?} {want:?}");
+        }
+    }
+    let counted = store.scan_exactly(&ScanSpec { count_only: true, ..everything(span.clone()) }, Some(*at), |_| {});
+    assert!(counted.ok().is_none_or(|page| page.count == want.len() as u64));
+
+    let Ok(got) = changes(store, span, Position::after(*at), 7) else { return false };
+    assert!(got.iter().eq(all.iter().filter(|seen| seen.version > *at && is_here(&seen.key))), "after {at}: {got:?}");
+    true
+}
+
+proptest! {
+    #[test]
+    fn deletions_of_many_rows_are_read_as_single_changes_or_refused(
+        (layout, _) in any_partition(),
+        events in prop::collection::vec(any_event(), 1..14),
+        (first, count, is_scanned, reverse) in (0..NUMBERED_ROWS, 1..NUMBERED_ROWS, any::<bool>(), any::<bool>()),
+    ) {
+        let mut log = held(layout, Span::all());
+        write_all(&mut log, fill(0, NUMBERED_ROWS));
+        let mut states = vec![(log.store.last_version(), rows(&log.store))];
+        if is_scanned {
+            let hold = RangeHold { owner: 1, at: states[0].0, keys: Span::all(), reverse, until: Version::MAX };
+            log.op(Op::HoldRange(Box::new(hold))).unwrap();
+        }
+
+        let mut all = Vec::new();
+        let mut is_shortened = false;
+        let mut is_aged = false;
+        for event in events {
+            match event {
+                Event::Fill(first, count) => all.extend(write_all(&mut log, fill(first, count))),
+                Event::Clear(first, count) => all.extend(write_all(&mut log, vec![clear(numbered_span(first, count))])),
+                Event::Shrink(bytes_max) => {
+                    is_shortened = true;
+                    log.store.shrink_history(bytes_max);
+                }
+                Event::Wait => {
+                    is_aged = true;
+                    log.now_ms += 100_000;
+                    log.command(Vec::new());
+                }
+                Event::Reshape(share, bytes_max) => {
+                    let at = match layout {
+                        Layout::Ordered => numbered(usize::from(share) * NUMBERED_ROWS / 256),
+                        Layout::Hashed => position_of_token(u64::from(share) << 56),
+                    };
+                    let mut right = split(&mut log.store, at).unwrap();
+                    for half in [&log.store, &right] {
+                        let own = if layout == Layout::Ordered { half.span().clone() } else { Span::all() };
+                        prop_assert!(check_since(half, &own, &states[0], &all) || is_shortened || is_aged);
+                    }
+
+                    is_shortened |= bytes_max != u64::MAX;
+                    reshape(&mut right, Change::Seal { map_version: 8 });
+                    reshape(&mut log.store, Change::Absorb { state: right.export_with_history(bytes_max) });
+                    log.index = log.store.applied();
+                }
+                Event::Restart(first, count) => {
+                    let now_ms = log.now_ms;
+                    log.store.freeze_with_history();
+                    let mut frames = Vec::from_iter((0..count / 4).filter_map(|_| log.store.freeze_next(100)));
+                    all.extend(write_all(&mut log, vec![clear(numbered_span(first, count))]));
+                    frames.extend(chunks(&mut log.store, 100));
+
+                    let mut replay = Log { now_ms, ..past::resumed(restore(&frames).unwrap()) };
+                    write_all(&mut replay, vec![clear(numbered_span(first, count))]);
+                    prop_assert_eq!(replay.store.digest(), log.store.digest());
+                    log = replay;
+                }
+            }
+            drop(log.store.take_garbage());
+            states.push((log.store.last_version(), rows(&log.store)));
+        }
+
+        for (state, span) in states.iter().flat_map(|state| [(state, Span::all()), (state, numbered_span(first, count))]) {
+            prop_assert!(check_since(&log.store, &span, state, &all) || is_shortened || is_aged);
+        }
+        let (_, _, is_exact) = past::read(&log.store, (states[0].0, 0), 5, reverse);
+        prop_assert!(is_exact || is_shortened || is_aged && !is_scanned);
+    }
+}
+
+#[test]
+fn a_deletion_that_does_not_fit_is_lost_only_for_its_own_keys() {
+    for layout in [Layout::Ordered, Layout::Hashed] {
+        let mut log = Log::new(layout, Span::all());
+        write_all(&mut log, fill(0, NUMBERED_ROWS));
+        log.op(hold(60_000)).unwrap();
+        let before = Position::after(log.store.last_version());
+        let others = write_all(&mut log, fill(58, 2));
+        write_all(&mut log, vec![clear(numbered_span(0, 50))]);
+        assert_eq!(log.store.changed_after(before.version).count(), 2, "no row is copied");
+        assert_eq!(changes(&log.store, &numbered_span(0, 50), before.clone(), 7).unwrap().len(), 50);
+
+        log.store.shrink_history(HISTORY_BYTES_MIN);
+        assert_eq!(changes(&log.store, &numbered_span(50, 10), before.clone(), 7), Ok(others.clone()));
+        let horizon = log.store.last_version();
+        assert_eq!(
+            changes(&log.store, &numbered_span(49, 10), before.clone(), 7),
+            Err(NoChanges::Forgotten { horizon })
+        );
+        assert_eq!(log.store.cleared_after(before.version).count(), 1, "its watchers are still woken");
+
+        let after_restart = changes(&restarted(&mut log.store), &numbered_span(50, 10), before, 7);
+        assert_eq!(after_restart.ok(), Some(others).filter(|_| layout == Layout::Ordered));
+    }
+}

@@ -10,7 +10,12 @@ use std::collections::BTreeMap;
 type Rows = BTreeMap<Bytes, Row>;
 
 /// All pages at a time: their rows, the listed spans, and whether all had exactly that time.
-fn read(store: &Store, (at, since): (Version, Version), rows_max: u64, reverse: bool) -> (Rows, Vec<Span>, bool) {
+pub(super) fn read(
+    store: &Store,
+    (at, since): (Version, Version),
+    rows_max: u64,
+    reverse: bool,
+) -> (Rows, Vec<Span>, bool) {
     let (mut rows, mut listed, mut is_exact) = (Rows::new(), Vec::new(), true);
     let mut spec = ScanSpec { rows_max, reverse, ..everything(Span::all()) };
     loop {
@@ -259,7 +264,7 @@ fn held(layout: Layout, ops: Vec<Op>, reverse: bool) -> (Log, Version, Rows) {
     (log, at, rows)
 }
 
-fn resumed(store: Store) -> Log {
+pub(super) fn resumed(store: Store) -> Log {
     Log { index: store.applied(), store, now_ms: START_MS }
 }
 

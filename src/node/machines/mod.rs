@@ -206,6 +206,7 @@ impl PartitionMachine {
         if !self.watchers.is_empty() {
             // A transaction can commit below `before`. And its end makes the changes final that came after its lock.
             self.watchers.changed(self.store.changed_after(before).chain(self.store.released().into_iter().flatten()));
+            self.store.cleared_after(before).for_each(|(version, keys)| self.watchers.cleared(version, keys));
         }
         if self.store.released().is_some() {
             self.lock_waits.wake();
@@ -245,6 +246,7 @@ impl PartitionMachine {
     /// See [`kv::Store::shrink_history`].
     pub(super) fn shrink_history(&mut self, bytes_max: u64) {
         self.store.shrink_history(bytes_max);
+        self.free_garbage();
     }
 
     /// See [`kv::Store::repack`].

@@ -214,6 +214,13 @@ impl Watchers {
         }
     }
 
+    /// Wakes the requests that wait for any of these keys. This looks at all requests, so it is for a deletion of many rows.
+    pub(crate) fn cleared(&self, version: Version, keys: &Span) {
+        let waiting = self.waiting.lock();
+        let signals = waiting.by_prefix.values().flatten();
+        signals.filter(|signal| signal.span.overlaps(keys)).for_each(|signal| signal.wake(version));
+    }
+
     /// Wakes all requests, because the partition itself has changed.
     pub(crate) fn wake_all(&self) {
         // 0 is below every version: nothing is known of the changes until now.

@@ -4,13 +4,14 @@ use crate::support::{Cluster, Metrics, PATIENCE, eventually, kind_of, put, refus
 use bytes::Bytes;
 use futures_util::TryStreamExt as _;
 use meridian::{
-    client::{ErrorKind, Event, Events, Keyspace},
+    client::{Batch, ErrorKind, Event, Events, Keyspace, RawKeys},
+    key::{position_of_token, token},
     node::config::{BudgetSettings, NodeConfig},
     proto::v1,
     server::dev::DevConfig,
 };
-use std::collections::BTreeMap;
-use tokio::time::timeout;
+use std::{collections::BTreeMap, time::Duration};
+use tokio::time::{Instant, timeout};
 
 /// The next event, as `key=value`, or `key-` if the row was removed.
 async fn next(events: &mut Events) -> String {
@@ -179,6 +180,66 @@ async fn a_watch_goes_on_through_splits_merges_and_dead_leaders() {
         keys
     };
     assert_eq!(by_key(&seen), by_key(&written));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_split_delays_no_event_of_a_watch_that_waits() {
+    let _time = virtual_time();
+    let cluster = Cluster::start(3, 3).await;
+    cluster.create_split("ordered", &[], 3).await;
+    cluster.create_even("hashed", 0, v1::Layout::Hashed, 1).await;
+    let client = cluster.client().await;
+
+    for (keyspace, at) in [("ordered", Bytes::from("k5")), ("hashed", position_of_token(u64::MAX / 2))] {
+        let rows = client.keyspace(keyspace);
+        let mut events = begun(&rows).await;
+        rows.put("first", "").await.unwrap();
+        assert_eq!(next(&mut events).await, "first=");
+        timeout(Duration::from_millis(100), events.try_next()).await.unwrap_err();
+
+        let request = v1::SplitPartitionRequest { keyspace: keyspace.to_owned(), partition: 0, at };
+        client.admin().split_partition(request).await.unwrap();
+        // The new partition comes first, because an event of the old one would end the wait.
+        let key = (5..).map(|number| format!("k{number}")).find(|key| token(key.as_bytes()) > u64::MAX / 2).unwrap();
+        rows.put(&key, "").await.unwrap();
+        let written_at = Instant::now();
+        assert_eq!(next(&mut events).await, format!("{key}="));
+        assert!(written_at.elapsed() < Duration::from_millis(500), "{keyspace}: {:?}", written_at.elapsed());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_deletion_that_exceeds_the_history_ends_only_the_watches_of_its_keys() {
+    let _time = virtual_time();
+    let budgets = BudgetSettings { history_bytes_max: Some(0), ..BudgetSettings::default() };
+    let template = NodeConfig { budgets, ..NodeConfig::default() };
+    let cluster = Cluster::of(DevConfig { nodes: 1, replicas: 1, template, ..DevConfig::default() }, None).await;
+    let rows = cluster.client().await.keyspace("default");
+    for (prefix, value_bytes) in [("small", 1), ("large", 5_000)] {
+        for first in (0..2_000).step_by(100) {
+            let put =
+                |batch: Batch<RawKeys>, number| batch.put(format!("{prefix}/{number:04}"), vec![b'x'; value_bytes]);
+            (first..first + 100).fold(rows.batch(), put).await.unwrap();
+        }
+    }
+    let [mut small, mut large, mut other] = ["small/", "large/", "other"].map(|keys| rows.watch_prefix(keys).events());
+    for events in [&mut small, &mut large, &mut other] {
+        events.started().await.unwrap();
+    }
+    let token = other.token().unwrap();
+
+    rows.put("other", "before").await.unwrap();
+    assert_eq!(rows.delete_range("small/".."small0").await.unwrap(), 2_000);
+    assert_eq!(rows.delete_range("large/".."large0").await.unwrap(), 2_000);
+    rows.put("other", "after").await.unwrap();
+
+    for number in 0..2_000 {
+        assert_eq!(next(&mut small).await, format!("small/{number:04}-"));
+    }
+    assert_eq!(large.try_next().await.unwrap_err().kind(), ErrorKind::HistoryCompacted);
+    for mut events in [other, rows.watch_prefix("other").from(token).events()] {
+        assert_eq!([next(&mut events).await, next(&mut events).await], ["other=before", "other=after"]);
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -304,6 +304,20 @@ fn rows_that_are_added_after_all_frozen_ones_are_not_saved() {
 }
 
 #[test]
+fn a_history_takes_a_deleted_range_without_reading_its_rows() {
+    let mut table = frozen_table(0..8_000);
+    table.begin_history(1);
+    let span = Span::new(Bytes::copy_from_slice(&10_u64.to_be_bytes()), None);
+    let read = row::rows_read_by(|| assert_eq!(table.remove_all(&span, 2), 7_990));
+    assert!(read < 200, "{read} rows were read");
+
+    assert_eq!(table.history().unwrap().after(&Position::after(1)).count(), 7_990);
+    assert_eq!(table.next_frozen(usize::MAX, 9_000, &mut Vec::new()), Some(8_000));
+    let read = row::rows_read_by(|| table.history_mut().unwrap().shrink_to(HISTORY_BYTES_MIN));
+    assert_eq!((read, table.history().unwrap().bytes()), (0, 0));
+}
+
+#[test]
 fn a_frozen_table_takes_a_deleted_range_as_one_piece_and_frees_it_bit_by_bit() {
     let mut table = frozen_table(0..8_000);
     let span = Span::new(Bytes::copy_from_slice(&10_u64.to_be_bytes()), None);
