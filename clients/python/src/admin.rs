@@ -114,8 +114,8 @@ fn keyspace_command(command: Command<'_>, name: &str, fields: &Bound<'_, PyDict>
             command!(command, |admin| admin.set_leader_zones(&name, &leaders_in) => "SetLeaderZonesReply")
         }
         "purge_keyspace" => {
-            let v1::PurgeKeyspaceRequest { name } = message("PurgeKeyspaceRequest", fields)?;
-            command!(command, |admin| admin.purge_keyspace(&name))
+            let request = message("PurgeKeyspaceRequest", fields)?;
+            command!(command, |admin| admin.purge_keyspace_with(request))
         }
         "drop_keyspace" => {
             let request = message("DropKeyspaceRequest", fields)?;

@@ -264,7 +264,7 @@ def test_replicas_are_set_and_a_dropped_keyspace_is_purged(meridian_client: Clie
     admin.create_keyspace("twice", replicas=9)
     admin.drop_keyspace("twice")
     admin.create_keyspace("twice", replicas=9)
-    assert (admin.purge_keyspace("twice"), admin.purge_keyspace("twice")) == (1, 0)
+    assert (admin.purge_keyspace("twice"), admin.purge_keyspace("twice", accept_data_loss=True)) == (1, 0)
     reply = admin.set_replicas("twice", 1)
     assert reply.keyspace and reply.keyspace.replicas == 1 and reply.warnings
     with pytest.raises(meridian_kv.InvalidFieldError, match="9 replicas need 9 nodes"):

@@ -437,7 +437,7 @@ async fn requests_that_no_node_accepts_are_refused_before_they_are_sent() {
     let many = (0..10).fold(default.batch(), |batch, n| batch.put(format!("{n}"), vec![7; 1 << 20]));
     assert_eq!(refused(many.atomic().await.unwrap_err()), ErrorKind::BatchTooLarge);
     let failed = default.batch().put("b", "c").put("a", large()).await.unwrap_err();
-    assert_eq!(refused(failed.items::<Bytes>().remove(1).unwrap_err()), ErrorKind::ValueTooLarge);
+    assert_eq!(refused(failed.items::<crate::RawKeys>().remove(1).unwrap_err()), ErrorKind::ValueTooLarge);
     assert_eq!(server.requests.load(Ordering::Relaxed), sent + 1, "only the small item of the last batch");
 }
 

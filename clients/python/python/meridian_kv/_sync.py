@@ -1292,9 +1292,12 @@ class Admin:
         """Lists the dropped keyspaces that can be restored, the oldest first."""
         return _admin(self._core, "dropped_keyspaces", {})
 
-    def purge_keyspace(self, name: str) -> int:
-        """Deletes the dropped keyspaces that had this name, and returns their number. A live one stays."""
-        return _admin(self._core, "purge_keyspace", {"name": name})
+    def purge_keyspace(self, name: str, *, accept_data_loss: bool = False) -> int:
+        """Deletes the dropped keyspaces that had this name, and returns their number. A live one stays.
+
+        It waits for their transactions, which may have written to other keyspaces. `accept_data_loss` ends that wait.
+        """
+        return _admin(self._core, "purge_keyspace", {"name": name, "accept_data_loss": accept_data_loss})
 
     def restore_keyspace(self, name: str, *, new_name: str = "") -> messages.Keyspace:
         """Brings back the keyspace of this name that was dropped last, under its old name or as `new_name`."""
