@@ -174,7 +174,8 @@ def test_a_forked_process_connects_anew(rows: Keyspace[bytes]) -> None:
             os._exit(code)
     assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 0
     # The connections of the parent still work.
-    assert [row.key for row in begun] == [b"b", b"child"]
+    assert [row.key for row in begun] == [b"b"]
+    assert rows.get("child") is not None
 
 
 def test_the_process_can_end_with_an_open_client(meridian_cluster: Cluster) -> None:

@@ -64,6 +64,9 @@ def is_kept(before: list[Any], now: list[Any]) -> bool:
     """Whether every call that was possible before is possible now and means the same."""
     if before and isinstance(before[0], str):
         return before == now  # the bases of a class
+    # The old calls give each argument that was required, so a new default changes none of them.
+    required = {name for _kind, name, default in before if default is None}
+    now = [[kind, name, None if name in required else default] for kind, name, default in now]
     by_place = [argument for argument in before if argument[0] in ("place", "any")]
     new = [argument for argument in now if argument not in before]
     return (

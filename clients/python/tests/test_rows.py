@@ -148,11 +148,12 @@ def test_a_scan_fetches_pages_when_they_are_needed(rows: Keyspace[bytes]) -> Non
         batch.put(f"{key:02}", "x")
     batch.write()
     scan = rows.scan(page_rows=10)
-    taken = iter(scan)
-    assert next(taken).key == b"00"
-    # This row is on a later page, which is read only now.
+    taken, of_moments = iter(scan), iter(rows.scan(page_rows=10, separate_moments=True))
+    assert next(taken).key == next(of_moments).key == b"00"
+    # This row is on a later page, which is read only now. By default, that page is of the moment of the first one.
     rows.put("55", "changed")
-    assert [row.value for row in taken if row.key == b"55"] == [b"changed"]
+    assert [row.value for row in taken if row.key == b"55"] == [b"x"]
+    assert [row.value for row in of_moments if row.key == b"55"] == [b"changed"]
     assert len(list(scan)) == 100, "each loop reads the range anew"
 
     first = next(iter(rows.scan(page_rows=10).pages()))
