@@ -526,6 +526,6 @@ fn a_deletion_that_does_not_fit_is_lost_only_for_its_own_keys() {
         assert_eq!(log.store.cleared_after(before.version).count(), 1, "its watchers are still woken");
 
         let after_restart = changes(&restarted(&mut log.store), &numbered_span(50, 10), before, 7);
-        assert_eq!(after_restart.ok(), Some(others).filter(|_| layout == Layout::Ordered));
+        assert_eq!(after_restart.ok(), (layout == Layout::Ordered).then_some(others));
     }
 }
