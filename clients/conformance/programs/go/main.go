@@ -239,6 +239,7 @@ func batch(ctx context.Context, rows meridian.Keyspace, r request) (applied []bo
 		results, failures = rows.WriteEach(ctx, writes...)
 		err = errors.Join(failures...)
 	}
+	applied = []bool{}
 	for _, result := range results {
 		applied = append(applied, result.Applied)
 	}

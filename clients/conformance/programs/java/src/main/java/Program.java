@@ -487,6 +487,8 @@ public final class Program {
                         !error.retryAfter().isZero(),
                         "message",
                         error.getMessage()));
+            } else if (thrown instanceof IllegalArgumentException && r.op.equals("deleteRange")) {
+                answer.putAll(Map.of("kind", "WRONG_ARGUMENT", "outcome", "", "waits", false, "message", ""));
             } else {
                 thrown.printStackTrace();
                 System.exit(1);
