@@ -89,7 +89,7 @@ func imitateNode(t *testing.T) *meridian.Client {
 	server := grpc.NewServer(grpc.UnknownServiceHandler(func(_ any, stream grpc.ServerStream) error {
 		switch method, _ := grpc.MethodFromServerStream(stream); method {
 		case pb.Topology_ListEndpoints_FullMethodName:
-			return stream.SendMsg(&pb.ListEndpointsReply{ClusterId: "a", FeatureLevel: 8})
+			return stream.SendMsg(&pb.ListEndpointsReply{ClusterId: "a", FeatureLevel: 9})
 		case pb.Admin_ListKeyspaces_FullMethodName:
 			if wasAsked.Swap(true) {
 				return stream.SendMsg(&pb.ListKeyspacesReply{})

@@ -132,7 +132,7 @@ final class MockNode implements AutoCloseable {
         @Override
         public void listEndpoints(ListEndpointsRequest request, StreamObserver<ListEndpointsReply> stream) {
             var greeting =
-                    ListEndpointsReply.newBuilder().setClusterId(clusterId).setFeatureLevel(8);
+                    ListEndpointsReply.newBuilder().setClusterId(clusterId).setFeatureLevel(9);
             reply(stream, greeting.setMessageBytesMax(1 << 20).build());
         }
     }
