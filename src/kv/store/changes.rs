@@ -76,8 +76,8 @@ impl Store {
         let changes = changes.take_while(|(version, ..)| *version <= until);
         for (examined, (version, key, before)) in changes.enumerate() {
             if is_wanted(key) {
-                let (row, before) = (table.row_after(key, version), before.map(RowBefore::row));
-                let change = Change { key, version, row, before };
+                let row = table.row_after(key, version);
+                let change = Change { key, version, row, before: before.map(RowBefore::row) };
                 bytes += size(&change);
                 if found.len() >= spec.count_max.max(1) || bytes > spec.bytes_max && !found.is_empty() {
                     more = true;

@@ -207,7 +207,8 @@ impl View {
         let change = |one: &ChangeMessage| {
             let keyspace = seen.keyspaces.iter().find(|keyspace| keyspace.id.0 == one.keyspace)?;
             let bound = seen.bound(keyspace, &one.start);
-            let (start, at) = (text::hex(&bound), position(keyspace, &bound));
+            let start = text::hex(&bound);
+            let at = position(keyspace, &bound);
             Some(json!({
                 "ms": one.wall_ms, "kind": one.kind, "partition": one.partition, "keyspace": keyspace.name, "start": start,
                 "at": at, "what": one.what,

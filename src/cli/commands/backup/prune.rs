@@ -30,7 +30,8 @@ pub struct Prune {
 }
 
 pub(super) async fn prune(args: &Prune, output: &mut Output) -> Result<(), Failure> {
-    let (keep_ms, target) = (args.keep, open_target(&args.target, false, VERIFY_PATIENCE)?);
+    let keep_ms = args.keep;
+    let target = open_target(&args.target, false, VERIFY_PATIENCE)?;
     let timeline = Timeline::read(&target).await?;
     for (id, why) in &timeline.series.unreadable {
         print_message(&format!("warning: the backup {id} is kept, with all files that it may need, because {why}"));

@@ -147,7 +147,8 @@ impl<'a> Start<'a> {
     /// Every line of a dump is a row, and older releases have not escaped a first row that looks like a header. So the first
     /// line of a sorted file is a header only with usual names and a second sign.
     fn judge_sorted(&self, head: &Head, is_edited: bool) -> FirstLine {
-        let (first, below) = (&head.rows[0], &head.rows[1..]);
+        let first = &head.rows[0];
+        let below = &head.rows[1..];
         let is_typed = |column: usize| {
             let is_word = |row: &Sample| row.cells.get(column).is_none_or(|cell| CellType::of(cell) == CellType::Word);
             below.len() > 1 && !below.iter().any(is_word)
@@ -268,7 +269,8 @@ impl<'a> Start<'a> {
     }
 
     fn json(&mut self, lines: Lines, is_jsonl: bool) -> Result<Source, String> {
-        let (head, options) = (&self.beginning.text[..], self.options);
+        let head = &self.beginning.text[..];
+        let options = self.options;
         let filled = self.lines.iter().map(|line| line.trim_ascii()).filter(|line| !line.is_empty());
         let first_line = filled.clone().next().unwrap_or_default();
         let is_lines = is_jsonl && first_line.len() > 1;

@@ -64,7 +64,8 @@ impl Tsv {
 
         let (line, end) = without_end(line)?;
         let at = memchr(separator, line).ok_or_else(|| self.no_separator(line))?;
-        let (key_text, value_text) = (&line[..at], &line[at + 1..]);
+        let key_text = &line[..at];
+        let value_text = &line[at + 1..];
         let key = self.backslashes.decode(key_text).map_err(|error| format!("key {}: {error}", shown(key_text)))?;
         let key = keys.parse(&key).map_err(|error| error.to_string())?;
         let value = self.backslashes.decode(value_text);
