@@ -249,11 +249,8 @@ pub trait NodeMeta: Send + Sync + 'static {
     /// When it could not be made durable.
     fn put_meta(&self, name: &str, value: Bytes) -> io::Result<()>;
 
-    /// The value under `name`, if there is one.
-    ///
-    /// # Errors
-    /// When the stored bytes are damaged or cannot be read.
-    fn get_meta(&self, name: &str) -> io::Result<Option<Bytes>>;
+    /// The value under `name`, if there is one. All values are read and checked when the log is opened.
+    fn get_meta(&self, name: &str) -> Option<Bytes>;
 }
 
 #[cfg(test)]

@@ -585,8 +585,8 @@ impl NodeMeta for MemoryLog {
         Ok(())
     }
 
-    fn get_meta(&self, name: &str) -> io::Result<Option<Bytes>> {
-        Ok(self.disk.lock().meta.get(name).cloned())
+    fn get_meta(&self, name: &str) -> Option<Bytes> {
+        self.disk.lock().meta.get(name).cloned()
     }
 }
 

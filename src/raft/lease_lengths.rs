@@ -16,7 +16,6 @@ use meridian_env as env;
 use meridian_log::LogEngine;
 use parking_lot::Mutex;
 use std::{
-    io,
     sync::{Arc, Weak},
     time::Duration,
 };
@@ -46,15 +45,15 @@ struct State {
 
 impl LeaseLengths {
     /// Reads the stored length, and replaces it in the background if `own` differs.
-    pub(crate) fn start(engine: &Arc<dyn LogEngine>, own: Duration) -> io::Result<Arc<Self>> {
-        let stored = engine.get_meta(STORED_NAME)?.map_or(IMPLIED, |value| decode(&value));
+    pub(crate) fn start(engine: &Arc<dyn LogEngine>, own: Duration) -> Arc<Self> {
+        let stored = engine.get_meta(STORED_NAME).map_or(IMPLIED, |value| decode(&value));
         let covered_at = Instant::now() + stored.saturating_sub(own);
         let state = Mutex::new(State { stored, shortest: own, longest: own });
         let lengths = Arc::new(Self { own, covered_at, state });
         if stored != own.min(STATED_MAX) {
             env::spawn(Arc::clone(&lengths).store(Arc::downgrade(engine)));
         }
-        Ok(lengths)
+        lengths
     }
 
     async fn store(self: Arc<Self>, engine: Weak<dyn LogEngine>) {
@@ -121,17 +120,17 @@ mod tests {
     async fn the_stored_length_rises_before_it_is_stated_and_falls_after_its_promises() {
         let ms = Duration::from_millis;
         let engine: Arc<dyn LogEngine> = Arc::new(MemoryLog::simulated());
-        let stored = || engine.get_meta(STORED_NAME).unwrap();
-        assert_eq!(LeaseLengths::start(&engine, ms(900)).unwrap().stated(), ms(900));
+        let stored = || engine.get_meta(STORED_NAME);
+        assert_eq!(LeaseLengths::start(&engine, ms(900)).stated(), ms(900));
         sleep(ms(1)).await;
         assert_eq!(stored(), None);
 
-        let raised = LeaseLengths::start(&engine, ms(3_600_000)).unwrap();
+        let raised = LeaseLengths::start(&engine, ms(3_600_000));
         assert_eq!(raised.stated(), ms(900));
         sleep(ms(1)).await;
         assert_eq!(raised.stated(), ms(10_000));
 
-        let lowered = LeaseLengths::start(&engine, ms(1_000)).unwrap();
+        let lowered = LeaseLengths::start(&engine, ms(1_000));
         assert_eq!(lowered.stated(), ms(1_000));
         sleep(ms(8_990)).await;
         assert_eq!(stored().unwrap(), [0, 0, 0x27, 0x10].as_slice());

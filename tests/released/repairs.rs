@@ -151,7 +151,7 @@ fn damaged_files_are_kept_for_a_week() {
 fn the_log_has_the_length_of_the_lease() {
     for (dir, _) in with_repairs() {
         let log = SegmentLog::open(dir.path().join("node1/log"), SegmentOptions::default()).unwrap();
-        assert_eq!(log.get_meta("lease").unwrap().unwrap()[..], 1_000_u32.to_be_bytes());
+        assert_eq!(log.get_meta("lease").unwrap()[..], 1_000_u32.to_be_bytes());
     }
 }
 

@@ -547,7 +547,7 @@ impl World {
 
     /// The same, for a disk that may be damaged.
     pub(crate) fn try_restart(&self, n: u64) -> io::Result<Life> {
-        let kept = self.disk(n).get_meta("map")?.expect("it is kept before anything else");
+        let kept = self.disk(n).get_meta("map").expect("it is kept before anything else");
         self.live(n, Map::decode(&kept).map_err(io::Error::other)?)
     }
 

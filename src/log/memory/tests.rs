@@ -178,8 +178,8 @@ fn meta_survives_a_crash() {
     let log = MemoryLog::simulated();
     log.put_meta("node", "7".into()).unwrap();
     log.crash(Lose::All);
-    assert_eq!(log.get_meta("node").unwrap(), Some("7".into()));
-    assert_eq!(log.get_meta("other").unwrap(), None);
+    assert_eq!(log.get_meta("node"), Some("7".into()));
+    assert_eq!(log.get_meta("other"), None);
 }
 
 #[test]

@@ -278,8 +278,8 @@ impl NodeMeta for SegmentLog {
         self.push_and_wait(|sender| Job::Meta { name: name.to_owned(), value, done: send_to(sender) })
     }
 
-    fn get_meta(&self, name: &str) -> io::Result<Option<Bytes>> {
-        Ok(self.meta.lock().get(name).map(|stored| stored.value.clone()))
+    fn get_meta(&self, name: &str) -> Option<Bytes> {
+        self.meta.lock().get(name).map(|stored| stored.value.clone())
     }
 }
 

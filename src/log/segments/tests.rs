@@ -130,11 +130,11 @@ fn a_destroyed_replica_stays_destroyed() {
 fn values_of_the_node_are_durable() {
     let dir = tempfile::tempdir().unwrap();
     let log = open(dir.path());
-    assert_eq!(log.get_meta("uuid").unwrap(), None);
+    assert_eq!(log.get_meta("uuid"), None);
     log.put_meta("uuid", "one".into()).unwrap();
     log.put_meta("uuid", "two".into()).unwrap();
     drop(log);
-    assert_eq!(open(dir.path()).get_meta("uuid").unwrap(), Some("two".into()));
+    assert_eq!(open(dir.path()).get_meta("uuid"), Some("two".into()));
 }
 
 #[test]
@@ -205,7 +205,7 @@ fn disk_use_is_bounded_while_some_groups_write_all_the_time_and_others_never_aga
     drop(log);
     let log = SegmentLog::open(dir.path().join("log"), options).unwrap();
     assert_eq!(contents(&log), contents(&model));
-    assert_eq!(log.get_meta("name").unwrap(), Some("value".into()));
+    assert_eq!(log.get_meta("name"), Some("value".into()));
 }
 
 #[test]
@@ -272,8 +272,8 @@ fn a_log_without_entries_does_not_grow() {
     drop(log);
     let log = open(dir.path());
     assert_eq!(contents(&log)[&A].vote, Some("v499".into()));
-    assert_eq!(log.get_meta("n").unwrap(), Some("499".into()));
-    assert_eq!(log.get_meta("once").unwrap(), Some("and never again".into()));
+    assert_eq!(log.get_meta("n"), Some("499".into()));
+    assert_eq!(log.get_meta("once"), Some("and never again".into()));
 }
 
 /// Checks that a log on `device`, which fails, runs `on_fatal` once and acknowledges nothing. `on_fatal` must increment

@@ -47,7 +47,7 @@ pub(crate) struct VersionsAhead(Mutex<AheadNote>);
 
 impl VersionsAhead {
     pub(crate) fn load(engine: &dyn LogEngine) -> Self {
-        let stored = engine.get_meta(STORED_NAME).ok().flatten().unwrap_or_default();
+        let stored = engine.get_meta(STORED_NAME).unwrap_or_default();
         let [version_ms, node_ms] = stored.as_chunks().0 else { return Self::default() };
         let note = AheadNote { version_ms: u64::from_le_bytes(*version_ms), node_ms: u64::from_le_bytes(*node_ms) };
         Self(Mutex::new(note))

@@ -27,7 +27,7 @@ pub(crate) struct Doubts {
 
 impl Doubts {
     pub(crate) fn load(engine: &dyn LogEngine) -> Self {
-        let stored = engine.get_meta(STORED_NAME).ok().flatten().unwrap_or_default();
+        let stored = engine.get_meta(STORED_NAME).unwrap_or_default();
         let key = |[id, replica]: &[[u8; 8]; 2]| {
             (PartitionId(u64::from_le_bytes(*id)), ReplicaId(u64::from_le_bytes(*replica)))
         };

@@ -319,7 +319,7 @@ async fn read(replicas: &Replicas, donor: &Donor, position: &[u8], config: &kv::
 
 /// The donors that the map has removed, and that this node has kept.
 pub(crate) fn kept(replicas: &Replicas) -> io::Result<Vec<Donor>> {
-    let stored = replicas.raft.storage.engine.get_meta(KEPT_NAME)?;
+    let stored = replicas.raft.storage.engine.get_meta(KEPT_NAME);
     decode_kept(stored.as_deref())
 }
 

@@ -105,6 +105,6 @@ fn begin(node: &Node) -> Vec<u64> {
         metrics::counter!(telemetry::DAMAGE_REPAIRED_TOTAL, "kind" => kind).increment(0);
     }
     metrics::counter!(telemetry::VERIFIED_BYTES_TOTAL).increment(0);
-    let stored = node.storage().engine.get_meta(TIMES_NAME).ok().flatten().unwrap_or_default();
+    let stored = node.storage().engine.get_meta(TIMES_NAME).unwrap_or_default();
     stored.as_chunks().0.iter().copied().map(u64::from_le_bytes).collect()
 }

@@ -152,7 +152,7 @@ impl RaftHub {
         config: RaftConfig,
     ) -> Result<Arc<Self>, String> {
         let openraft = Arc::new(config.openraft()?);
-        let leases = LeaseLengths::start(&engine, config.lease()).map_err(|error| error.to_string())?;
+        let leases = LeaseLengths::start(&engine, config.lease());
         let routes = Routes::default();
         let gate = SharedGate::default();
         for kind in KINDS {

@@ -327,7 +327,7 @@ impl Nemesis {
         let world = &self.0.world;
         let n = self.awake(target)?;
         let is_other_wrong = self.0.active.lock().unwrap().values().any(|active| active.wrong_clock.is_some());
-        let has_map = |n: &u64| world.disk(*n).get_meta("map").is_ok_and(|kept| kept.is_some());
+        let has_map = |n: &u64| world.disk(*n).get_meta("map").is_some();
         let is_other_told = self.0.wrong_clock_told_until.lock().unwrap().is_some_and(|until| Instant::now() < until);
         if is_other_wrong || is_other_told || !world.all().iter().all(has_map) {
             return None;

@@ -85,7 +85,7 @@ impl Files {
             Part::Snapshots => mixed.snapshots = other.snapshots,
             Part::Log => {
                 // The simulation keeps the map in the log.
-                other.log.put_meta("map", self.log.get_meta("map").ok()??).ok()?;
+                other.log.put_meta("map", self.log.get_meta("map")?).ok()?;
                 mixed.log = other.log;
                 mixed.log_end = other.log_end;
             }

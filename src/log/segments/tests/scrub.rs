@@ -62,7 +62,7 @@ fn a_flipped_bit_is_named_and_repaired_wherever_it_is() {
         let log = open(dir.path());
         let mut found = contents(&log);
         assert_eq!(found[&A].vote, Some("vote".into()));
-        assert_eq!(log.get_meta("name").unwrap(), Some("value".into()));
+        assert_eq!(log.get_meta("name"), Some("value".into()));
         found.retain(|key, _| !purged.contains(key));
         expected.retain(|key, _| !purged.contains(key));
         assert!(!found.is_empty(), "one bit costs the entries of one replica at most");
