@@ -22,8 +22,12 @@ fn part_to_pb(Part { start, end, is_of_hashes }: Part) -> v1::KeyspacePart {
     v1::KeyspacePart { start, end, is_of_hashes }
 }
 
+const fn is_refusal(error: &Error) -> bool {
+    matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::Unauthenticated)
+}
+
 impl Marks<'_> {
-    /// Marks the keyspace that gets the rows of `saved`.
+    /// Marks the keyspace that gets the rows of `saved`. One that is in use answers anyway, so it can do without the mark.
     pub(super) async fn begin(&self, saved: &str, is_usable: bool) -> Result<(), Error> {
         let begins = v1::RestoreBegin {
             target: self.options.target_name.clone(),
@@ -34,6 +38,14 @@ impl Marks<'_> {
         };
         match self.send(v1::ReportRestoreRequest { begins: Some(begins), ..self.request(saved) }).await {
             Err(error) if may_pass(&error) && self.needs_no_driver => self.is_driver_away.set(true),
+            Err(error) if is_refusal(&error) && is_usable => {}
+            Err(error) if is_refusal(&error) => {
+                let name = self.options.name_of(saved);
+                let other_way = if self.options.missing { "" } else { ", or add --missing if no program uses it" };
+                let message =
+                    format!("closing {name} while it is half restored needs `admin` on it: grant that{other_way}");
+                return Err(Error { message: message.into(), ..error });
+            }
             result => result?,
         }
         Ok(())
@@ -49,7 +61,11 @@ impl Marks<'_> {
             unix_ms: self.manifest.moment().time_ms,
             lost: lost.into_iter().map(part_to_pb).collect(),
         };
-        self.send(v1::ReportRestoreRequest { ended: Some(ended), ..self.request(saved) }).await
+        match self.send(v1::ReportRestoreRequest { ended: Some(ended), ..self.request(saved) }).await {
+            // This user has set no mark. One that another user has set stays, and the doctor reports it.
+            Err(error) if is_refusal(&error) && self.options.missing => Ok(()),
+            result => result,
+        }
     }
 
     fn request(&self, saved: &str) -> v1::ReportRestoreRequest {
@@ -57,17 +73,11 @@ impl Marks<'_> {
         v1::ReportRestoreRequest { keyspace: self.options.name_of(saved), part, ..Default::default() }
     }
 
-    /// A restore also works for a user who may only write.
     async fn send(&self, request: v1::ReportRestoreRequest) -> Result<(), Error> {
         if self.is_driver_away.get() {
             return Ok(());
         }
         let admin = self.cluster.client.admin();
-        let is_refusal =
-            |error: &Error| matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::Unauthenticated);
-        match self.cluster.insist(|| admin.report_restore(request.clone())).await {
-            Err(error) if is_refusal(&error) => Ok(()),
-            result => result.map(drop),
-        }
+        self.cluster.insist(|| admin.report_restore(request.clone())).await.map(drop)
     }
 }
