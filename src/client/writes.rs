@@ -266,7 +266,7 @@ pub struct Batch<K: KeyType> {
 pub struct BatchWritten<K: KeyType> {
     /// Whether every item was applied.
     pub applied: bool,
-    /// One result for each item, in the order of the items. None is an error, because that fails the batch.
+    /// One result for each item, in the order of the items. All are `Ok` here: an item that fails makes the batch fail.
     pub items: Vec<Result<Written<K>, Error>>,
 }
 

@@ -41,6 +41,10 @@ impl CheckedRows {
                     self.skipped.leased += 1;
                     continue;
                 }
+                RowEnd::At(_) if self.clock.is_unchecked => {
+                    let message = "the row expires, and the cluster does not know the time until most nodes run";
+                    return Err(LineError { line, message: message.to_owned() });
+                }
                 RowEnd::At(at_ms) if at_ms <= self.clock.now_ms() => {
                     self.skipped.ended += 1;
                     continue;

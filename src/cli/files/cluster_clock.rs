@@ -10,14 +10,17 @@ use meridian_proto::v1;
 pub(crate) struct ClusterClock {
     /// How far the cluster is ahead of this machine.
     pub(super) ahead_ms: i64,
+    /// Whether only nodes have answered that reach no other since their start. Their clocks may be wrong.
+    pub(super) is_unchecked: bool,
 }
 
 impl ClusterClock {
     pub(crate) async fn read(remote: &Remote) -> Result<Self, Error> {
         // The node reads its clock later. So the delay shortens a TTL, and never lengthens one.
         let asked_ms = SystemClock.wall_ms();
-        let cluster_ms = remote.open_session(v1::OpenSessionRequest {}).await?.opened >> VERSION_COUNTER_BITS;
-        Ok(Self { ahead_ms: cluster_ms.cast_signed() - asked_ms.cast_signed() })
+        let session = remote.open_session(v1::OpenSessionRequest {}).await?;
+        let cluster_ms = session.opened >> VERSION_COUNTER_BITS;
+        Ok(Self { ahead_ms: cluster_ms.cast_signed() - asked_ms.cast_signed(), is_unchecked: session.clock_unchecked })
     }
 
     /// In milliseconds since 1970.

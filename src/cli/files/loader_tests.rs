@@ -251,7 +251,7 @@ fn rows_are_written_with_the_time_that_is_left() {
 #[tokio::test(start_paused = true)]
 async fn a_ttl_is_measured_by_the_clock_of_the_cluster() {
     const HOUR_MS: u64 = 3_600_000;
-    let clock = ClusterClock { ahead_ms: -24 * HOUR_MS.cast_signed() };
+    let clock = ClusterClock { ahead_ms: -24 * HOUR_MS.cast_signed(), is_unchecked: false };
     let options =
         LoadOptions { keyspace: "k".to_owned(), concurrency: 1, patience: Duration::ZERO, from_line: 1, clock };
     let sent = Arc::new(Mutex::new(Vec::new()));
