@@ -39,7 +39,7 @@ impl Level {
     pub const LATEST: Self = Self(9);
     /// Logs and snapshots have the holds of long scans.
     pub const RANGE_HOLDS: Self = Self(9);
-    /// Leaders answer whether a dropped keyspace still takes part in a transaction.
+    /// Partitions of a dropped keyspace get a fence, and say whether they still take part in a transaction.
     pub const SAFE_PURGES: Self = Self(9);
 
     /// The level with this number, as messages have it. 0 stands for a field that was left out, which means the first

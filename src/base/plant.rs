@@ -321,6 +321,8 @@ bugs! {
     TimeTakenForMoment = "time-taken-for-moment", "release 0.8", "bank (a state that never existed)";
     /// Each page of an iterator has a moment of its own.
     PagesOfSeveralMoments = "pages-of-several-moments", "release 0.8", "bank (a sum that never existed)";
+    /// A keyspace is purged although it takes part in a transaction.
+    PurgedAtOnce = "purged-at-once", "release 0.8", "purges (a lost write in another keyspace)";
     /// A snapshot takes the earliest time of its partitions.
     MomentOfEarliestPart = "moment-of-earliest-part", "a stale snapshot", "bank (a read without an acknowledged batch)";
     /// A leader with a full disk overlooks that its successor is drained, and a drained leader that its successor is full.

@@ -285,7 +285,11 @@ impl Run<'_> {
             |error: meridian_client::Error| Error::NotReady(format!("dropping the drill's keyspaces: {error}"));
         let admin = connect(cluster, &cluster.access).await?.admin();
         for track in &self.tracks {
-            admin.drop_keyspace_now(&track.settings.keyspace).await.map_err(failed)?;
+            // Its transactions have written no other keyspace, so nothing is lost.
+            let name = track.settings.keyspace.clone();
+            admin.drop_keyspace(&name).await.map_err(failed)?;
+            let purge = v1::PurgeKeyspaceRequest { name, accept_data_loss: true };
+            admin.purge_keyspace_with(purge).await.map_err(failed)?;
         }
         Ok(())
     }

@@ -81,6 +81,8 @@ pub(super) struct Records {
     /// The records that lock ranges.
     ranges: BTreeSet<PartId>,
     bytes: usize,
+    /// The highest [fence](super::Phase::Fence) so far, or 0.
+    fence: u64,
 }
 
 /// The entries of a map that have these keys.
@@ -123,6 +125,14 @@ impl Records {
     #[inline]
     pub(super) fn is_unlocked(&self) -> bool {
         self.records.is_empty()
+    }
+
+    pub(super) const fn fence(&self) -> u64 {
+        self.fence
+    }
+
+    pub(super) fn raise_fence(&mut self, map_version: u64) {
+        self.fence = self.fence.max(map_version);
     }
 
     pub(super) fn is_full(&self) -> bool {
@@ -232,7 +242,8 @@ impl Records {
 
     /// What belongs to a partition with these bounds.
     pub(super) fn within(&self, bounds: &Bounds) -> Self {
-        let (mut own, span) = (Self::default(), bounds.span());
+        let mut own = Self { fence: self.fence, ..Self::default() };
+        let span = bounds.span();
         let own_range = |range: &Span| match bounds.layout() {
             Layout::Ordered => Some(range.intersect(span)).filter(|range| !range.is_empty()),
             Layout::Hashed => Some(range.clone()),
@@ -260,19 +271,20 @@ impl Records {
 
     /// Adds the records of a neighbouring partition that is merged into this one.
     pub(super) fn merge(&mut self, other: Self) {
+        self.raise_fence(other.fence);
         other.records.into_iter().for_each(|(part, record)| self.insert(part, record));
         other.coordinations.into_iter().for_each(|(id, coordination)| self.coordinate(id, coordination));
     }
 
-    /// A number that almost surely differs between different states. 0 if there are no transactions.
+    /// A number that almost surely differs between different states. 0 without transactions and without a fence.
     pub(super) fn digest(&self) -> u64 {
         let of = |id: &TransactionId, n: u64| mix(mix(id.session as u64 ^ mix(id.sequence)) ^ n);
         let records = self.records.iter().map(|((id, _), record)| of(id, mix(record.at) ^ record.bytes() as u64));
         let coordinations = self.coordinations.iter().map(|(id, found)| of(id, found.committed.unwrap_or(0)));
-        records.chain(coordinations).fold(0, u64::wrapping_add)
+        records.chain(coordinations).fold(self.fence, u64::wrapping_add)
     }
 
-    /// Encodes each record and each coordination, for one frame of a snapshot.
+    /// Encodes each record, each coordination and the fence, each for one frame of a snapshot.
     pub(super) fn encode(&self) -> Vec<Vec<u8>> {
         let begin = |kind: u8, id: &TransactionId| {
             let mut out = vec![kind];
@@ -292,18 +304,24 @@ impl Records {
             put_option(&mut out, coordination.committed.as_ref(), |version, out| put_u64(out, *version));
             out
         });
-        records.chain(coordinations).collect()
+        let fence = (self.fence > 0).then(|| {
+            let mut out = vec![FENCE];
+            put_varint(&mut out, self.fence);
+            out
+        });
+        records.chain(coordinations).chain(fence).collect()
     }
 
     /// Adds the content of one frame of a snapshot.
     pub(super) fn restore(&mut self, reader: &mut Reader<'_>) -> Result<(), DecodeError> {
-        let (kind, id) = (reader.u8()?, TransactionId::decode(reader)?);
-        match kind {
-            RECORD => self.insert((id, index(reader)?), Record::decode(reader)?),
+        match reader.u8()? {
+            RECORD => self.insert((TransactionId::decode(reader)?, index(reader)?), Record::decode(reader)?),
             COORDINATION => {
+                let id = TransactionId::decode(reader)?;
                 let (map_version, outline) = (reader.varint()?, Outline::decode(reader)?);
                 self.coordinate(id, Coordination { map_version, outline, committed: option(reader, Reader::u64)? });
             }
+            FENCE => self.raise_fence(reader.varint()?),
             _ => return reader.fail("a record of an unknown kind"),
         }
         Ok(())
@@ -312,6 +330,7 @@ impl Records {
 
 const RECORD: u8 = 1;
 const COORDINATION: u8 = 2;
+const FENCE: u8 = 3;
 
 const PUT: u8 = 1;
 const DELETE: u8 = 2;

@@ -34,6 +34,7 @@
 //!    up. So "no record" is a final answer. A participant learns the outcome by sending `Cancel` for part 0.
 //! 5. A split divides the records by key, and a merge joins them.
 //! 6. Rows that were only read stay locked until the end.
+//! 7. A part that is purged looks as if it had never prepared. So an early purge needs a `Fence`, and then waits for the records.
 //!
 //! No rule depends on time, or on which node sends a step. So all steps may be late, lost or repeated.
 
@@ -51,7 +52,7 @@ use meridian_base::key::{KeyspaceId, Span, Version};
 pub struct Step {
     /// The transaction.
     pub id: TransactionId,
-    /// The position. For all but `Finish` it is [`Part::head`].
+    /// The position. For all but `Finish` and `Fence` it is [`Part::head`].
     pub position: Bytes,
     /// What to do.
     pub phase: Phase,
@@ -73,6 +74,11 @@ pub enum Phase {
     Finish {
         /// The version of the new rows. `None`: the transaction is aborted.
         commit: Option<Version>,
+    },
+    /// Refuses from now on each part that was planned by an older map. It belongs to no transaction, and needs feature level 9.
+    Fence {
+        /// The version of a map in which the keyspace is dropped.
+        map_version: u64,
     },
 }
 
@@ -159,6 +165,7 @@ const DECIDE: u8 = 3;
 const FINISH: u8 = 4;
 /// A `Prepare`, followed by the votes of the other parts.
 const PREPARE_LAST: u8 = 5;
+const FENCE: u8 = 6;
 
 /// Most bytes of the numbers and flags in a step, and in one part of an outline.
 const NUMBERS_BYTES_MAX: usize = 16 * VARINT_BYTES_MAX;
@@ -168,6 +175,12 @@ fn put_version(version: &Version, out: &mut Vec<u8>) {
 }
 
 impl Step {
+    /// A [`Phase::Fence`] for the partition that owns this position.
+    #[must_use]
+    pub const fn fence(position: Bytes, map_version: u64) -> Self {
+        Self { id: TransactionId { session: 0, opened: 0, sequence: 0 }, position, phase: Phase::Fence { map_version } }
+    }
+
     /// Whether the step prepares part 0 and commits the transaction. It leaves no lock.
     #[must_use]
     pub fn commits_last(&self) -> bool {
@@ -179,7 +192,7 @@ impl Step {
     pub fn items(&self) -> &[Item] {
         match &self.phase {
             Phase::Prepare(prepare) => &prepare.items,
-            Phase::Cancel { .. } | Phase::Decide(_) | Phase::Finish { .. } => &[],
+            Phase::Cancel { .. } | Phase::Decide(_) | Phase::Finish { .. } | Phase::Fence { .. } => &[],
         }
     }
 
@@ -202,7 +215,7 @@ impl Step {
                 prepare.anchor.position.len() + prepare.outline.as_ref().map_or(0, Outline::bytes) + others
             }
             Phase::Decide(Verdict { answer: Some((_, answer)), .. }) => reply::heap_bytes(answer) as usize,
-            Phase::Decide(_) | Phase::Cancel { .. } | Phase::Finish { .. } => 0,
+            Phase::Decide(_) | Phase::Cancel { .. } | Phase::Finish { .. } | Phase::Fence { .. } => 0,
         };
         NUMBERS_BYTES_MAX + self.position.len() + content
     }
@@ -255,6 +268,10 @@ impl Step {
                 out.push(FINISH);
                 put_option(out, commit.as_ref(), put_version);
             }
+            Phase::Fence { map_version } => {
+                out.push(FENCE);
+                put_varint(out, *map_version);
+            }
         }
     }
 
@@ -280,6 +297,7 @@ impl Step {
                 },
             }),
             FINISH => Phase::Finish { commit: option(reader, Reader::u64)? },
+            FENCE => Phase::Fence { map_version: reader.varint()? },
             _ => return reader.fail("an unknown step of a transaction"),
         };
         Ok(Self { id, position, phase })

@@ -114,7 +114,7 @@ pub enum Kind {
     Digests = 33,
     /// Asks a node to check all its data now, and how far it has come.
     Verify = 34,
-    /// Asks the leader of a dropped partition whether its transactions have ended.
+    /// Asks the leader of a dropped partition to refuse new transactions, and whether the others have ended.
     Unfinished = 35,
 }
 

@@ -242,6 +242,7 @@ fn provocation(bug: Bug) -> Provocation {
         Bug::RepairedReplicaVotesEarly => new(10, &[Register], &[], changed_rows, &["lost-", "logs-differ", REVERSION]),
         Bug::LeaseOfOwnLength => new(10, &[Register], &[], one_long_lease, STALE),
         Bug::ChangeReturnsEarly => unreachable!("the drill detects {bug:?}"),
+        Bug::PurgedAtOnce => new(5, &[Register], &[], |plan| plan.features.purges = true, &["purge-"]),
         Bug::TornReads => new(5, &[Transfers], &[], nothing, &["broken-sum", "wrong-count", "not-linearizable"]),
         Bug::BrokenPauseBelieved => {
             new(20, &[Transfers], CUTS, nothing, &["broken-sum", "wrong-count", "not-linearizable"])

@@ -132,6 +132,12 @@ impl Store {
             && records.all().range((id, 0)..=(id, u32::MAX)).next().is_none()
     }
 
+    /// The oldest version of the map by which a new part can have been planned: see [`Phase::Fence`].
+    #[must_use]
+    pub const fn fence(&self) -> u64 {
+        self.state.records.fence()
+    }
+
     /// The prepared parts.
     pub fn open_transactions(&self) -> impl Iterator<Item = OpenTransaction<'_>> {
         self.state.records.all().iter().map(|((id, _), record)| {

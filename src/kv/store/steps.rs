@@ -54,6 +54,10 @@ impl Store {
                 self.finish(id, *commit);
                 Ok(Vote::Finished { end: self.span().end.clone() })
             }
+            Phase::Fence { map_version } => {
+                self.state.records.raise_fence(*map_version);
+                Ok(Vote::Finished { end: self.span().end.clone() })
+            }
         }
     }
 
@@ -110,6 +114,9 @@ impl Store {
             && (others.is_empty() || !planted(Bug::LastCommitRepeatsWrite))
         {
             return Ok(Vote::Answered(answer));
+        }
+        if anchor.map_version < self.fence() {
+            return Ok(self.over());
         }
         if let Some(lock) = self.lock_against_step(step) {
             return Ok(Vote::Locked(lock));

@@ -293,3 +293,21 @@ fn the_estimated_size_of_a_transaction_is_close_to_its_encoding() {
     let encoded = Command { stamp: 1, writes: vec![write] }.encode().len();
     assert!((encoded..encoded + 1_000).contains(&estimate), "{estimate} for {encoded}");
 }
+
+#[test]
+fn a_fence_refuses_parts_of_older_maps_also_after_a_snapshot() {
+    let prepare = |id| plan(None, transaction(Checks::default(), vec![put("z", "1"), put("a", "1")])).prepare(id, 1, 0);
+    let mut log = Log::all();
+    log.step(Step::fence(Bytes::new(), 1));
+    assert!(matches!(log.step(prepare(ID)), Vote::Prepared { .. }), "it was planned by the map of the fence");
+
+    let fence = Step::fence(Bytes::new(), 2);
+    assert_eq!(Step::decode(&fence.encode()).unwrap(), fence);
+    log.step(fence);
+    assert!(matches!(log.step(prepare(ID)), Vote::Prepared { .. }), "a vote stays");
+    log.finish(ID, None);
+
+    log.store = restore(&chunks(&mut log.store, 100)).unwrap();
+    assert!(matches!(log.step(prepare(OTHER)), Vote::Over { .. }));
+    assert!(!log.store.has_locks());
+}

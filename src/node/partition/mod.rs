@@ -230,22 +230,6 @@ impl Partition {
         self.context.may_stamp(&self.group)
     }
 
-    /// Whether this replica leads, and has no transaction after all writes that it has accepted so far.
-    pub(crate) async fn is_without_transactions(&self, deadline: Instant) -> bool {
-        let is_flushed = tokio::time::timeout_at(deadline, self.queue.flushed()).await.is_ok();
-        let Ok(point) = self.group.read_index(meridian_raft::LeadershipCheck::Quorum, deadline).await else {
-            return false;
-        };
-        if !is_flushed || self.group.wait_applied(point.index, deadline).await.is_err() {
-            return false;
-        }
-
-        self.group.read(|machine, _| {
-            let store = machine.store();
-            store.open_transactions().next().is_none() && store.coordinations().next().is_none()
-        })
-    }
-
     /// An entry without writes, which removes one quota of the rows that have expired. Call it only if [`Self::may_stamp`].
     pub(super) fn empty_entry(&self) -> Bytes {
         let command = kv::Command { stamp: self.context.time.stamp(), writes: Vec::new() };

@@ -32,6 +32,7 @@ impl Kind {
             Self::ClientsWait => "clients that wait for memory",
             Self::FailingReads => "strong reads of several partitions that reach their deadlines",
             Self::DroppedPurged => "a recent early deletion of a dropped keyspace",
+            Self::DroppedKept => "a dropped keyspace that it cannot delete",
             Self::EtcdRevisionLarge => "a store whose revision has 15 or more digits",
             Self::ChangeStuck => "a split or merge that does not end",
             Self::ChildUnwritten => "a new partition that is not on its disk",
@@ -147,6 +148,10 @@ const fn advice(fault: Kind) -> (&'static str, &'static str) {
         Kind::DroppedPurged => (
             "Delete rows, give the nodes more memory or disk space, or add nodes",
             "Only a backup can restore that keyspace",
+        ),
+        Kind::DroppedKept => (
+            "Remove that cause, or run `meridian keyspace drop NAME --dropped --accept-data-loss`",
+            "That can undo the keyspace's last transactions in other keyspaces; `meridian keyspace list --dropped` has the names",
         ),
         Kind::EtcdRevisionLarge => (
             "If programs in Lua, such as APISIX, use it, see `meridian docs etcd-backups#the-way-down`",

@@ -232,6 +232,8 @@ kinds! {
     FailingReads = "failing_reads", "../use/history.md#busy-rows", Warning => None;
     /// Within the last hour, a node deleted a dropped keyspace before its time was over.
     DroppedPurged = "dropped_purged", "capacity.md#what-a-node-deletes-by-itself", Warning => None;
+    /// A dropped keyspace takes space that is needed, and stays because its transactions may not have ended.
+    DroppedKept = "dropped_kept", "capacity.md#what-a-node-deletes-by-itself", Warning => None;
     /// A check cannot be made. Let the node read `/proc` and its control group, or reissue a CA of X.509 version 1 as version 3.
     CheckFailed = "check_failed", "host-checks.md#checks-of-the-host", Warning => alert("MeridianCheckFailed", "5m");
 

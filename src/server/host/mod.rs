@@ -34,10 +34,11 @@ const CHECK_EVERY_MAX: Duration = Duration::from_secs(15);
 /// How often a process that is no node yet looks whether it has become one.
 const WAIT_EVERY: Duration = Duration::from_millis(200);
 /// The faults that the node sets itself.
-const OF_NODE: [Kind; 8] = [
+const OF_NODE: [Kind; 9] = [
     Kind::FilesUnusable,
     Kind::ClientsWait,
     Kind::DroppedPurged,
+    Kind::DroppedKept,
     Kind::FilesLost,
     Kind::DiskUnchecked,
     Kind::ChangeStuck,

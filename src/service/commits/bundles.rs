@@ -71,7 +71,7 @@ fn may_share_frame(step: &Step) -> bool {
             prepare.items.iter().all(|item| !item.return_previous && item.action.lifetime().is_none())
         }
         Phase::Finish { .. } => true,
-        Phase::Cancel { .. } | Phase::Decide(_) => false,
+        Phase::Cancel { .. } | Phase::Decide(_) | Phase::Fence { .. } => false,
     }
 }
 

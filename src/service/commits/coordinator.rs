@@ -19,7 +19,7 @@ use crate::convert;
 use meridian_base::{
     error::{Error, ErrorKind, Outcome},
     invariant,
-    key::{NodeId, PartitionId, Span, Version},
+    key::{KeyspaceId, NodeId, PartitionId, Span, Version},
 };
 use meridian_client::router::PARTICIPANT_FACT;
 use meridian_env as env;
@@ -204,8 +204,11 @@ impl Coordinator {
         // Participants raise their time to that of the coordinator's session.
         self.anchor.wait_for_clock(until).await?;
         let map = node.routing().map();
-        let locate = |keyspace, span: &Span| {
-            map.locate(keyspace, &span.start).filter(|found| found.span.contains_span(span)).map(|found| found.id)
+        let locate = |keyspace: KeyspaceId, span: &Span| {
+            // A fence refuses only the parts that were planned by older maps.
+            let is_dropped = map.policies().dropped.contains_key(&keyspace.0);
+            let found = map.locate(keyspace, &span.start)?;
+            (!is_dropped && found.span.contains_span(span)).then_some(found.id)
         };
         let plan = Plan::new(&self.request.write, &self.request.homes, map.version(), locate);
         let plan =

@@ -6,9 +6,12 @@ use crate::{
 };
 use futures_util::TryStreamExt as _;
 use meridian::{
+    backup::{self, Connected, CreateOptions, Progress, RestoreOptions, Target, Timeline, Wanted},
     client::{Client, ErrorKind},
+    feature::Level,
     node::config::{BudgetSettings, NodeConfig, bounds},
     proto::v1::{self, Right},
+    server::dev::DevConfig,
 };
 use tokio::time::timeout;
 
@@ -160,4 +163,58 @@ async fn a_keyspace_refuses_calls_until_its_restore_has_ended() {
     client.admin().report_restore(v1::ReportRestoreRequest { ended, ..report("m") }).await.unwrap();
     assert!(users.get("anna").await.unwrap().is_none());
     users.count(..).await.unwrap_err();
+}
+
+#[tokio::test(start_paused = true)]
+async fn rows_of_a_dropped_keyspace_stay_until_the_upgrade_and_the_doctor_says_why() {
+    let _time = virtual_time();
+    let budgets = BudgetSettings { memory_bytes_max: Some(4 * bounds::MEMORY_BYTES_MIN), ..BudgetSettings::default() };
+    let template = NodeConfig { budgets, ..NodeConfig::default() };
+    let feature_level = Level::OLDEST.number();
+    let config = DevConfig { nodes: 1, replicas: 1, feature_level, template, ..DevConfig::default() };
+    let cluster = Cluster::of(config, None).await;
+    let client = cluster.client().await;
+    let admin = client.admin();
+
+    create(&client, "old").await;
+    for key in 0..25 {
+        client.keyspace("old").put(key.to_string(), vec![1; 100_000]).await.unwrap();
+    }
+    assert_eq!(admin.drop_keyspace_now("old").await.unwrap_err().kind(), ErrorKind::VersionMismatch);
+
+    let mut key = 0;
+    let kept = eventually("the doctor's finding", async || {
+        key += 1;
+        let _full = client.keyspace("default").put(key.to_string(), vec![1; 100_000]).await;
+        admin.diagnose(&[]).await.ok()?.findings.into_iter().find(|one| one.kind == "dropped_kept")
+    });
+    assert!(format!("{:?}", kept.await).contains("cluster upgrade"));
+    assert_eq!(dropped(&client).await, ["old"]);
+
+    admin.raise_feature_level(false).await.unwrap();
+    eventually("a purge", async || dropped(&client).await.is_empty().then_some(())).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_user_who_cannot_close_a_keyspace_does_not_leave_it_half_restored() {
+    let _time = virtual_time();
+    let closed = Closed::start(1).await;
+    let connected = |client: &Client| Connected { client: client.clone(), deadline: PATIENCE, patience: PATIENCE };
+    let target = Target::in_memory();
+    let progress = Progress::default();
+    closed.admin.keyspace("default").put("anna", "real").await.unwrap();
+    backup::create(&connected(&closed.admin), &target, &CreateOptions::default(), &progress).await.unwrap();
+    let manifest = Timeline::read(&target).await.unwrap().choose(&target, Wanted::default()).await.unwrap().manifest;
+
+    create(&closed.admin, "users").await;
+    let token = closed.add("shop", &[(Right::Write, "users", "")]).await;
+    let shop = connected(&closed.client().token(token).connect().await.unwrap());
+    let options = RestoreOptions { rename: Some("users".into()), ..RestoreOptions::default() };
+    let refused = backup::restore(&shop, &target, &manifest, &options, &progress).await.unwrap_err();
+    assert!(refused.to_string().contains("add --missing"), "{refused}");
+    assert_eq!(shop.client.keyspace("users").count(..).await.unwrap(), 0);
+
+    let options = RestoreOptions { missing: true, ..options };
+    backup::restore(&shop, &target, &manifest, &options, &progress).await.unwrap();
+    assert_eq!(shop.client.keyspace("users").count(..).await.unwrap(), 1);
 }

@@ -2,7 +2,7 @@
 
 use crate::{
     faults::{Way, absences::Updates, slow::Slowness},
-    features::{etcd::DEADLINE, etcd_calls::Anybody},
+    features::etcd::{DEADLINE, calls::Anybody},
     world::{PATIENCE, Settings, World, eventually, simulate},
 };
 use futures_util::{

@@ -13,10 +13,11 @@
 //! | `endings` | `endings` | a lock that nobody holds becomes free, and a call that has ended sends no write |
 //! | `counters` | `coordination` | the first increment starts the TTL, and later ones keep it |
 //! | `recovery` | `recovered` | a recovery loses only writes that the chosen replica lacked |
+//! | `purges` | `partner`, `staging…` | a half-restored keyspace refuses calls, and a purge undoes no write elsewhere |
 //! | `damage` | `damaged`, and the files of all | flipped bits and changed rows are found and repaired, and lose no write |
 //! | `etcd` | `_etcd`, `_etcd.a`, `_etcd.b` | replies and events agree with a model |
-//! | `etcd_locks` | `_etcd.locks` | a lock has one holder, and a cancelled call leaves no key |
-//! | `etcd_again` | `_etcd.again` | the revision of a store that is made again never falls |
+//! | `etcd/locks` | `_etcd.locks` | a lock has one holder, and a cancelled call leaves no key |
+//! | `etcd/again` | `_etcd.again` | the revision of a store that is made again never falls |
 //! | `leader_zones` | `zoned`, and others | leaders come to the zones of their keyspace |
 //! | `slow_readers` | `unread` | a stream that is read slowly has the right rows, and one that is never read stops no other client |
 //! | `pressure` | all | nothing of its own: the planners split and move for pressed nodes, beside all other checks |
@@ -28,9 +29,6 @@ mod counters;
 pub(crate) mod damage;
 mod endings;
 pub(crate) mod etcd;
-mod etcd_again;
-pub(crate) mod etcd_calls;
-mod etcd_locks;
 pub(crate) mod leader_zones;
 mod ledger;
 mod locks;
@@ -38,6 +36,7 @@ mod mirror;
 mod ordered;
 mod positions;
 mod pressure;
+mod purges;
 mod quota;
 mod recovery;
 mod slow_readers;
@@ -62,7 +61,7 @@ use tokio::task::JoinHandle;
 const SHARE: f64 = 0.25;
 
 /// Each of these must have happened in many runs together.
-pub(crate) const COUNTED: [&str; 44] = [
+pub(crate) const COUNTED: [&str; 46] = [
     "ttl/expired",
     "ttl/not-expired",
     "quota/refused",
@@ -88,6 +87,8 @@ pub(crate) const COUNTED: [&str; 44] = [
     "counters/kept",
     "recovery/done",
     "recovery/lost-writes",
+    "purges/closed",
+    "purges/done",
     "damage/log",
     "damage/snapshot",
     "damage/memory",
@@ -127,6 +128,8 @@ pub(crate) struct Features {
     /// Locks and puts of the client library whose calls are cancelled, or lose their answers.
     pub(crate) endings: bool,
     pub(crate) recovery: bool,
+    /// Keyspaces that are restored, and purged beside transactions.
+    pub(crate) purges: bool,
     /// Flipped bits in files, and changed rows.
     pub(crate) damage: bool,
     pub(crate) etcd: bool,
@@ -148,7 +151,7 @@ pub(crate) struct Features {
 
 impl Features {
     /// The ways to make a plan smaller.
-    pub(crate) const REMOVALS: [fn(&mut Self); 18] = [
+    pub(crate) const REMOVALS: [fn(&mut Self); 19] = [
         |features| features.ttl = false,
         |features| features.quota = false,
         |features| features.ordered_watch = false,
@@ -158,6 +161,7 @@ impl Features {
         |features| features.coordination = false,
         |features| features.endings = false,
         |features| features.recovery = false,
+        |features| features.purges = false,
         |features| features.damage = false,
         |features| features.etcd = false,
         |features| features.named_stores = false,
@@ -182,6 +186,7 @@ impl Features {
             coordination: has("coordination", SHARE),
             endings: has("endings", SHARE),
             recovery: has("recovery", SHARE),
+            purges: has("purges", SHARE),
             damage: has("damage", 1.5 * SHARE),
             etcd: has("etcd", 2.0 * SHARE),
             named_stores: has("named stores", 0.6),
@@ -210,9 +215,10 @@ pub(crate) struct Running {
     ordered: Arc<ordered::Seen>,
     mirror: Arc<mirror::Seen>,
     recovery: Arc<recovery::Rows>,
+    purges: Arc<purges::Seen>,
     damage: Arc<damage::Rows>,
     etcd: Vec<Arc<etcd::Clients>>,
-    etcd_locks: Arc<etcd_locks::Seen>,
+    etcd_locks: Arc<etcd::locks::Seen>,
     endings: Arc<endings::Seen>,
 }
 
@@ -229,6 +235,7 @@ impl Running {
             ordered: Arc::default(),
             mirror: Arc::default(),
             recovery: Arc::default(),
+            purges: Arc::default(),
             damage: Arc::default(),
             etcd: Vec::new(),
             etcd_locks: Arc::default(),
@@ -247,6 +254,7 @@ impl Running {
             (positions::KEYSPACE, features.positions),
             (ledger::KEYSPACE, features.ledger),
             (recovery::KEYSPACE, features.recovery),
+            (purges::KEYSPACE, features.purges),
             (damage::KEYSPACE, features.damage),
             (locks::KEYSPACE, features.coordination),
             (endings::KEYSPACE, features.endings),
@@ -299,6 +307,7 @@ impl Running {
             this.disturbing.push(spawn(damage::cause(context(), Arc::clone(&this.damage))));
         }
         this.start_cancelled_calls().await;
+        this.start_purges();
         this.start_leader_zones();
         this.start_slow_readers().await;
         this.disturbing.extend(features.pressure.then(|| spawn(pressure::cause(Arc::clone(&this.context)))));
@@ -309,17 +318,17 @@ impl Running {
         let context = || Arc::clone(&self.context);
         let create = |name| self.context.world.create_keyspace(1, name, Layout::Ordered, SplitPoints::Even(1));
         if self.features.etcd_locks {
-            create(etcd_locks::STORE).await;
-            let contend = |number| spawn(etcd_locks::contend(context(), Arc::clone(&self.etcd_locks), number));
-            self.working.extend((0..etcd_locks::CLIENTS).map(contend));
+            create(etcd::locks::STORE).await;
+            let contend = |number| spawn(etcd::locks::contend(context(), Arc::clone(&self.etcd_locks), number));
+            self.working.extend((0..etcd::locks::CLIENTS).map(contend));
         }
         if self.features.endings {
             let work = |client| spawn(endings::work(context(), Arc::clone(&self.endings), client));
             self.working.extend((0..endings::CLIENTS).map(work));
         }
         if self.features.etcd_again {
-            self.disturbing.push(spawn(etcd_again::remake(context())));
-            self.working.push(spawn(etcd_again::write(context())));
+            self.disturbing.push(spawn(etcd::again::remake(context())));
+            self.working.push(spawn(etcd::again::write(context())));
         }
     }
 
@@ -330,6 +339,13 @@ impl Running {
             slow_readers::load(&self.context).await;
             self.working.push(spawn(slow_readers::read(context())));
             self.disturbing.extend(self.features.reshape.then(|| spawn(context().reshape(slow_readers::KEYSPACE))));
+        }
+    }
+
+    fn start_purges(&mut self) {
+        if self.features.purges {
+            self.working.push(spawn(purges::cause(Arc::clone(&self.context), Arc::clone(&self.purges))));
+            self.working.push(spawn(purges::work(Arc::clone(&self.context), Arc::clone(&self.purges))));
         }
     }
 
@@ -387,13 +403,16 @@ impl Running {
             locks::check(&self.context).await;
         }
         if self.features.etcd_locks {
-            etcd_locks::check(&self.context, &self.etcd_locks).await;
+            etcd::locks::check(&self.context, &self.etcd_locks).await;
         }
         if self.features.damage {
             damage::check(&self.context, &self.damage).await;
         }
         if self.features.recovery {
             recovery::check(&self.context, &self.recovery).await;
+        }
+        if self.features.purges {
+            purges::check(&self.context, &self.purges).await;
         }
         if self.features.leader_zones {
             leader_zones::check(&self.context).await;

@@ -11,17 +11,20 @@
 pub(crate) mod unfinished;
 
 use crate::Node;
-use meridian_base::key::KeyspaceId;
+use futures_util::FutureExt as _;
+use meridian_base::{error::Error, key::KeyspaceId};
 use meridian_env as env;
 use meridian_placement::{Command, Map, diagnosis::Kind, limits};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
-use tokio::time::Instant;
+use tokio::{task::JoinHandle, time::Instant};
 use unfinished::wait_for_transactions;
 
 /// Pause after a node has asked for a purge: it should see the effect before it asks for the next.
 const PAUSE: Duration = Duration::from_secs(1);
 /// A full node gets this much time, in which the logs shrink.
 const FULL_FOR: Duration = Duration::from_secs(10);
+/// An early purge waits this long for transactions. If that fails, other keyspaces go first for the same time.
+const WAIT_MAX: Duration = Duration::from_secs(20);
 /// Most keyspaces that are purged at a time.
 const PURGED_MAX: usize = 64;
 /// Early purges help if they can free this part of the limit, or [`HELPFUL_BYTES`].
@@ -39,6 +42,10 @@ pub(crate) struct Purger {
     purged_at: Option<Instant>,
     /// The purges that the map does not show yet. One can be committed after its call has timed out.
     asked: BTreeMap<KeyspaceId, AskedPurge>,
+    /// The task that asks the placement driver. It returns the keyspaces whose transactions have not ended.
+    purging: Option<JoinHandle<Vec<(KeyspaceId, Error)>>>,
+    /// When the last early purge of these keyspaces has failed.
+    kept: BTreeMap<KeyspaceId, Instant>,
 }
 
 struct AskedPurge {
@@ -53,9 +60,11 @@ impl Purger {
         let is_full = node.admission.is_disk_full() || node.admission.memory.is_full_at_rest();
         self.full_since = is_full.then(|| self.full_since.unwrap_or(now));
         self.report(node, map);
+        self.report_kept(node, map);
 
-        let dropped = map.policies().dropped();
-        if dropped.is_empty() || self.asked_at.is_some_and(|at| now - at < PAUSE) {
+        let mut dropped = map.policies().dropped();
+        dropped.retain(|(id, _)| self.kept.get(id).is_none_or(|at| now - *at >= WAIT_MAX));
+        if dropped.is_empty() || self.purging.is_some() || self.asked_at.is_some_and(|at| now - at < PAUSE) {
             return;
         }
 
@@ -80,14 +89,7 @@ impl Purger {
             self.asked.insert(id, AskedPurge { name: keyspace.name.clone(), needs_room: early == Some(id) });
         }
 
-        let node = Arc::clone(node);
-        env::spawn(async move {
-            for (id, is_early) in steps {
-                if !is_early || wait_for_transactions(&node, id, Instant::now() + PAUSE).await.is_ok() {
-                    let _seen_in_map = node.driver().execute(&Command::PurgeKeyspace(id), Instant::now() + PAUSE).await;
-                }
-            }
-        });
+        self.purging = Some(env::spawn(purge(Arc::clone(node), steps)));
     }
 
     /// The limit of the memory or the disk, if the node has a lasting need for more.
@@ -98,6 +100,22 @@ impl Purger {
             return Some(admission.disk_bytes_max());
         }
         (stays_full || admission.memory.is_almost_full()).then(|| admission.memory.uses().limit)
+    }
+
+    /// Tells the log and the doctor why early purges have failed.
+    fn report_kept(&mut self, node: &Node, map: &Map) {
+        let ended = self.purging.take_if(|task| task.is_finished()).and_then(|task| task.now_or_never()?.ok());
+        for (id, error) in ended.unwrap_or_default() {
+            self.kept.insert(id, Instant::now());
+            node.set_host_fault(Kind::DroppedKept, Some(&error.message));
+        }
+
+        // A node that still needs the space has tried again by then.
+        let had_any = !self.kept.is_empty();
+        self.kept.retain(|id, at| map.policies().dropped.contains_key(&id.0) && at.elapsed() < 3 * WAIT_MAX);
+        if had_any && self.kept.is_empty() {
+            node.set_host_fault(Kind::DroppedKept, None);
+        }
     }
 
     /// Tells the log and the doctor of the purges that have taken effect.
@@ -123,6 +141,20 @@ impl Purger {
             }
         }
     }
+}
+
+/// Purges keyspaces, each of which comes with whether that is early. Returns those that must stay, with the cause.
+async fn purge(node: Arc<Node>, steps: Vec<(KeyspaceId, bool)>) -> Vec<(KeyspaceId, Error)> {
+    let deadline = Instant::now() + WAIT_MAX;
+    let mut kept = Vec::new();
+    for (id, is_early) in steps {
+        if is_early && let Err(error) = wait_for_transactions(&node, id, deadline.max(Instant::now() + PAUSE)).await {
+            kept.push((id, error));
+            continue;
+        }
+        let _seen_in_map = node.driver().execute(&Command::PurgeKeyspace(id), Instant::now() + PAUSE).await;
+    }
+    kept
 }
 
 /// About how many bytes the replicas of a keyspace take on this node.

@@ -3,26 +3,23 @@
 //! * While a client holds the lock and its lease lives, its key stays, and no other client wins. That also holds if it asks again.
 //! * The key of a call that was cancelled, or has failed, goes by itself, unless the node of that call has stopped.
 
-use super::{
-    Context,
-    context::pause,
-    etcd_calls::{Ended, Store},
-};
+use super::calls::{Ended, Store};
+use crate::features::context::{Context, pause};
 use bytes::Bytes;
 use meridian_etcd::{Candidacy, Method, candidates, pb};
 use parking_lot::Mutex;
 use rand::{RngExt as _, rngs::StdRng};
 use std::{sync::Arc, time::Duration};
 
-pub(super) const STORE: &str = "_etcd.locks";
-pub(super) const CLIENTS: u64 = 3;
+pub(in crate::features) const STORE: &str = "_etcd.locks";
+pub(in crate::features) const CLIENTS: u64 = 3;
 const NAME: &str = "job";
 /// Only a wrong clock ends such a lease during a run.
 const TTL_S: i64 = 3_600;
 
 /// What the clients know together.
 #[derive(Default)]
-pub(super) struct Seen {
+pub(in crate::features) struct Seen {
     /// The calls that have ended without the lock, with their leases.
     left: Mutex<Vec<(i64, Ended)>>,
 }
@@ -39,7 +36,7 @@ struct Client<'a> {
 }
 
 /// Takes and releases the lock until the clients stop. The first client campaigns instead, which uses the same keys.
-pub(super) async fn contend(context: Arc<Context>, seen: Arc<Seen>, number: u64) {
+pub(in crate::features) async fn contend(context: Arc<Context>, seen: Arc<Seen>, number: u64) {
     let method = if number == 0 { Method::Campaign } else { Method::Lock };
     let rng = context.stream(&format!("etcd lock {number}"));
     let mut client = Client { store: Store { context: &context, name: STORE }, seen: &seen, method, rng };
@@ -100,7 +97,7 @@ impl Client<'_> {
 }
 
 /// Checks that no key is left of a call that has ended without the lock.
-pub(super) async fn check(context: &Context, seen: &Seen) {
+pub(in crate::features) async fn check(context: &Context, seen: &Seen) {
     let store = Store { context, name: STORE };
     let look = async || {
         let rng = &mut context.stream("etcd lock check");

@@ -1,7 +1,11 @@
 //! Clients of etcd's API: random transactions, reads, compactions, leases, watches and snapshots. [`crate::etcd::model`] checks the replies.
 
-#[path = "../../../src/kv/tests/etcd_file.rs"]
+#[path = "../../../../src/kv/tests/etcd_file.rs"]
 mod etcd_file;
+
+pub(super) mod again;
+pub(crate) mod calls;
+pub(super) mod locks;
 
 use super::Context;
 use crate::{

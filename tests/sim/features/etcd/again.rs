@@ -7,11 +7,8 @@
 //! for such nodes, and these steps do not. So a reply is judged only if no node had an older keyspace when the put began.
 //! Nor is it judged if only nodes run that have missed the drop. They can be a quorum of the dropped store.
 
-use super::{
-    Context,
-    context::pause,
-    etcd_calls::{Store, watch_options},
-};
+use super::calls::{Store, watch_options};
+use crate::features::context::{Context, pause};
 use crate::{client::DEADLINE, etcd::model::revision_of};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use meridian_base::key::{KeyKind, KeyspaceId, Layout};
@@ -26,14 +23,14 @@ use rand::{RngExt as _, rngs::StdRng, seq::IndexedRandom as _};
 use std::{sync::Arc, time::Duration};
 use tokio::time::Instant;
 
-pub(super) const STORE: &str = "_etcd.again";
+pub(in crate::features) const STORE: &str = "_etcd.again";
 
 fn keyspace_in(map: &Map) -> Option<KeyspaceId> {
     map.keyspace_by_name(STORE).map(|keyspace| keyspace.id)
 }
 
 /// Does what `keyspace drop`, `create` and `restore` do, until the faults end. Any step may fail.
-pub(super) async fn remake(context: Arc<Context>) {
+pub(in crate::features) async fn remake(context: Arc<Context>) {
     let rng = &mut context.stream("remaking a store");
     while context.has_faults() {
         let Some((n, map)) = context.any_node(rng).zip(context.world.map()) else {
@@ -73,7 +70,7 @@ fn next_command(map: &Map, now_ms: u64, rng: &mut StdRng) -> Command {
 }
 
 /// Writes the store until the clients stop.
-pub(super) async fn write(context: Arc<Context>) {
+pub(in crate::features) async fn write(context: Arc<Context>) {
     let store = Store { context: &context, name: STORE };
     let rng = &mut context.stream("a store that is made again");
     let mut seen: Option<(KeyspaceId, i64)> = None;
