@@ -307,6 +307,7 @@ fn a_fence_refuses_parts_of_older_maps_also_after_a_snapshot() {
     assert!(matches!(log.step(prepare(ID)), Vote::Prepared { .. }), "a vote stays");
     log.finish(ID, None);
 
+    log.store.freeze();
     log.store = restore(&chunks(&mut log.store, 100)).unwrap();
     assert!(matches!(log.step(prepare(OTHER)), Vote::Over { .. }));
     assert!(!log.store.has_locks());
