@@ -107,20 +107,6 @@ const fn advice(fault: Kind) -> (&'static str, &'static str) {
         }
         Kind::DescriptorsUsedUp => (MORE_FILES, "New clients are refused, but nodes get in"),
         Kind::DescriptorsLow => (MORE_FILES, ""),
-        Kind::CertificateExpired => (RENEW, "Clients that verify the certificate cannot connect"),
-        Kind::CertificateExpires => (RENEW, ""),
-        Kind::ClientCertificateExpires => (
-            "Give the program a new one from `meridian cert renew DIR --keep-ca`, and restart it",
-            "With an expired certificate it cannot connect again",
-        ),
-        Kind::TlsFilesUnusable => {
-            ("Correct these files before the next restart", "The earlier files stay in use until then")
-        }
-        Kind::WildcardCertificate => (
-            "Give all nodes certificates with the exact name",
-            "Until then, every matching wildcard certificate of the CA has all permissions",
-        ),
-        Kind::WildcardsAccepted => ("Remove it once all nodes have certificates with the exact name", ""),
         Kind::NameLookups => (
             "Check the name servers in /etc/resolv.conf, and the record",
             "Nodes use the last known addresses, but a restarted node knows none",
@@ -157,6 +143,26 @@ const fn advice(fault: Kind) -> (&'static str, &'static str) {
             "If programs in Lua, such as APISIX, use it, see `meridian docs etcd-backups#the-way-down`",
             "They round such revisions, and miss changes without an error. Kubernetes is not affected",
         ),
+        _ => advice_on_certificates(fault),
+    }
+}
+
+const fn advice_on_certificates(fault: Kind) -> (&'static str, &'static str) {
+    match fault {
+        Kind::CertificateExpired => (RENEW, "Clients that verify the certificate cannot connect"),
+        Kind::CertificateExpires => (RENEW, ""),
+        Kind::ClientCertificateExpires => (
+            "Give the program a new one from `meridian cert renew DIR --keep-ca`, and restart it",
+            "With an expired certificate it cannot connect again",
+        ),
+        Kind::TlsFilesUnusable => {
+            ("Correct these files before the next restart", "The earlier files stay in use until then")
+        }
+        Kind::WildcardCertificate => (
+            "Give all nodes certificates with the exact name",
+            "Until then, every matching wildcard certificate of the CA has all permissions",
+        ),
+        Kind::WildcardsAccepted => ("Remove it once all nodes have certificates with the exact name", ""),
         _ => ("", "See docs/operate/host-checks.md (`meridian docs host-checks`)"),
     }
 }
