@@ -2,7 +2,7 @@
 
 use crate::support::{Cluster, virtual_time};
 use futures_util::future::join_all;
-use meridian::client::Keyspace;
+use meridian::{client::Keyspace, proto::v1};
 use rand::{SeedableRng as _, rngs::StdRng};
 use std::time::Duration;
 
@@ -35,11 +35,15 @@ mod sessions;
 mod transactions;
 
 #[tokio::test(start_paused = true)]
-async fn every_example_succeeds_on_a_new_cluster_and_again() {
+async fn every_example_succeeds_on_a_new_cluster_and_again_after_splits() {
     let _time = virtual_time();
     let cluster = Cluster::start(3, 3).await;
     let client = cluster.client().await;
-    for _ in 0..2 {
+    for splits in [&[][..], &["config/h", "order/b", "report/s", "services/a", "stock/", "user/b"]] {
+        for at in splits {
+            let request = v1::SplitPartitionRequest { at: (*at).into(), ..Default::default() };
+            client.admin().split_partition(request).await.unwrap();
+        }
         basics::run(client.clone()).await.unwrap();
         ranges::run(client.clone()).await.unwrap();
         sessions::run(client.clone()).await.unwrap();

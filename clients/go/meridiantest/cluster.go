@@ -88,19 +88,25 @@ func (c *Cluster) nextLine() string {
 // Kill ends a node as a crash would. The node is an index of [Cluster.Addresses].
 func (c *Cluster) Kill(node int) {
 	c.t.Helper()
-	c.ask("kill", node)
+	c.ask("kill %d", node)
 }
 
 // Start starts a killed node. If all nodes run then, it waits until the cluster is healthy.
 func (c *Cluster) Start(node int) {
 	c.t.Helper()
-	c.ask("start", node)
+	c.ask("start %d", node)
 }
 
-func (c *Cluster) ask(verb string, node int) {
+// Split splits the partition that has a key, as the cluster does when a keyspace grows. The key begins the new partition.
+func (c *Cluster) Split(keyspace, at string) {
+	c.t.Helper()
+	c.ask("split %x %x", keyspace, at)
+}
+
+func (c *Cluster) ask(format string, arguments ...any) {
 	c.t.Helper()
 	// If this fails, no answer comes.
-	_, _ = fmt.Fprintln(c.input, verb, node)
+	_, _ = fmt.Fprintf(c.input, format+"\n", arguments...)
 	if answer := c.nextLine(); answer != "ok" {
 		c.t.Fatalf("%s", cmp.Or(answer, "the cluster does not answer"))
 	}

@@ -11,6 +11,7 @@ import { resolve } from 'node:path';
 import { createInterface } from 'node:readline';
 import { promisify } from 'node:util';
 import { type Client, type Keyspace, connect } from './index.js';
+import { type Key, keyOf } from './options.js';
 import { within } from './signals.js';
 
 /** Machines that run tests are often busy. */
@@ -29,6 +30,8 @@ export interface Cluster extends AsyncDisposable {
   kill(node: number): Promise<void>;
   /** Starts a killed node. If all nodes run then, waits until the cluster is healthy. */
   start(node: number): Promise<void>;
+  /** Splits the partition that has a key, as the cluster does when a keyspace grows. The key begins the new partition. */
+  split(keyspace: string, at: Key): Promise<void>;
   /** Closes the client, and waits until the nodes have ended. */
   stop(): Promise<void>;
 }
@@ -68,13 +71,15 @@ export async function startCluster(...args: string[]): Promise<Cluster> {
   const nextLine = async () => (await within(lines.next(), PATIENCE_MS))?.value;
   // After a failed write, no answer comes.
   keeper.stdin.on('error', () => {});
-  const ask = async (verb: string, node: number): Promise<void> => {
-    keeper.stdin.write(`${verb} ${node}\n`);
+  const ask = async (command: string): Promise<void> => {
+    keeper.stdin.write(`${command}\n`);
     const answer = await nextLine();
     if (answer !== 'ok') throw new Error(answer ?? 'the cluster does not answer');
   };
-  const kill = (node: number) => ask('kill', node);
-  const start = (node: number) => ask('start', node);
+  const kill = (node: number) => ask(`kill ${node}`);
+  const start = (node: number) => ask(`start ${node}`);
+  const split = async (keyspace: string, at: Key) =>
+    ask(`split ${Buffer.from(keyspace).toString('hex')} ${keyOf(at).toString('hex')}`);
 
   const line = await nextLine();
   try {
@@ -86,7 +91,7 @@ export async function startCluster(...args: string[]): Promise<Cluster> {
       await promisify(execFile)(program, [...fixed, ...more]);
       return connected.keyspace(name);
     };
-    return { addresses: endpoints, client, createKeyspace, kill, start, stop, [Symbol.asyncDispose]: stop };
+    return { addresses: endpoints, client, createKeyspace, kill, start, split, stop, [Symbol.asyncDispose]: stop };
   } catch (cause) {
     await stop();
     throw new Error(`the cluster did not start: ${(cause as Error).message} ${said}`, { cause });

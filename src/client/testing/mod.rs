@@ -4,6 +4,7 @@
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
 //! let mut cluster = meridian::client::testing::TestCluster::new(&[]).await?;
 //! let rows = cluster.client().await?.keyspace("default");
+//! cluster.split("default", "m").await?;
 //! cluster.kill(0).await?;
 //! rows.put("hello", "world").await?;
 //! cluster.start(0).await?;
@@ -11,7 +12,11 @@
 //! # }
 //! ```
 
-use crate::{Client, Error};
+use crate::{
+    Client, Error,
+    keys::{IntoKey, KeyType},
+};
+use meridian_base::key::hex;
 use std::{
     io::{self, BufRead as _, BufReader, Write as _},
     process::{Child, Command, Stdio},
@@ -76,7 +81,7 @@ impl TestCluster {
     /// # Errors
     /// If there is no such node.
     pub async fn kill(&mut self, node: usize) -> io::Result<()> {
-        self.ask("kill", node).await
+        self.ask(format!("kill {node}")).await
     }
 
     /// Starts a killed node. If all nodes run then, waits until the cluster is healthy.
@@ -84,11 +89,19 @@ impl TestCluster {
     /// # Errors
     /// If there is no such node, or if that takes too long.
     pub async fn start(&mut self, node: usize) -> io::Result<()> {
-        self.ask("start", node).await
+        self.ask(format!("start {node}")).await
     }
 
-    async fn ask(&mut self, verb: &str, node: usize) -> io::Result<()> {
-        writeln!(self.keeper.stdin.as_mut().ok_or(io::ErrorKind::BrokenPipe)?, "{verb} {node}")?;
+    /// Splits the partition that has a key, as the cluster does when a keyspace grows. The key begins the new partition.
+    ///
+    /// # Errors
+    /// If there is no such keyspace, or if that takes too long.
+    pub async fn split<K: KeyType>(&mut self, keyspace: &str, at: impl IntoKey<K>) -> io::Result<()> {
+        self.ask(format!("split {} {}", hex(keyspace.as_bytes()), hex(&at.into_key()))).await
+    }
+
+    async fn ask(&mut self, command: String) -> io::Result<()> {
+        writeln!(self.keeper.stdin.as_mut().ok_or(io::ErrorKind::BrokenPipe)?, "{command}")?;
         match self.next_line().await {
             Some(answer) if answer == "ok" => Ok(()),
             Some(answer) => Err(io::Error::other(answer)),

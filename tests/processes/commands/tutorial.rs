@@ -138,6 +138,22 @@ fn the_commands_of_the_tutorial_print_what_it_shows() {
 
 #[test]
 fn the_recipes_for_ranges_print_what_their_page_shows() {
+    run_recipes(&[]);
+}
+
+#[test]
+fn the_recipes_print_the_same_if_each_lies_in_several_partitions() {
+    run_recipes(&[
+        "board/0050",
+        "feed/anna/2026-03-01T11",
+        "item/5",
+        "jobs/1",
+        "photos/2025/b",
+        "temp/attic/2026-03-01T11",
+    ]);
+}
+
+fn run_recipes(splits: &[&str]) {
     let dir = tempfile::tempdir().unwrap();
     let mut shell = Shell::start(dir.path());
     let started = shell.run(
@@ -145,6 +161,11 @@ fn the_recipes_for_ranges_print_what_their_page_shows() {
     );
     let ready: serde_json::Value = serde_json::from_str(&started[0]).unwrap();
     shell.run(&format!("export MERIDIAN_ENDPOINTS={}", ready["endpoints"][0]));
+    for at in splits {
+        let printed = shell.run(&format!("meridian partition split --keyspace default --at {at} >/dev/null; echo $?"));
+        assert_eq!(printed.last().unwrap(), "0", "{printed:?}");
+    }
+
     let examples = examples(RANGES);
     assert!(examples.len() > 30, "only {} commands were found", examples.len());
     run_all(&mut shell, examples);

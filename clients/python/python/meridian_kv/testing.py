@@ -122,6 +122,13 @@ class Cluster:
         """Starts a killed node. If all nodes run then, waits until the cluster is healthy."""
         self._ask(f"start {node:d}")
 
+    def split(self, keyspace: str, at: str | bytes | int) -> None:
+        """Splits the partition that has a key, as the cluster does when a keyspace grows. The key begins the new one."""
+        if isinstance(at, int):
+            at = at.to_bytes(8, "big")
+        key = at.encode() if isinstance(at, str) else at
+        self._ask(f"split {keyspace.encode().hex()} {key.hex()}")
+
     def client(self, **settings: Any) -> Client:
         """A client of this cluster. It takes the arguments of `Client`, and has longer deadlines by default."""
         return Client(self.addresses, **(DEADLINES | settings))

@@ -1,11 +1,13 @@
 package io.meridian.client.testing;
 
+import com.google.protobuf.ByteString;
 import io.meridian.client.Keyspace;
 import io.meridian.client.Meridian;
 import io.meridian.client.internal.threads.Threads;
 import java.io.IOException;
 import java.io.UncheckedIOException;
 import java.time.Duration;
+import java.util.HexFormat;
 import java.util.List;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.TimeUnit;
@@ -93,6 +95,25 @@ public final class TestCluster implements AutoCloseable {
     /** Starts a killed node. If all nodes run then, waits until the cluster is healthy. */
     public void start(int node) {
         ask("start " + node);
+    }
+
+    /** Splits the partition that has a key, as the cluster does when a keyspace grows. The key begins the new partition. */
+    public void split(String keyspace, ByteString at) {
+        ask("split " + hex(ByteString.copyFromUtf8(keyspace)) + " " + hex(at));
+    }
+
+    /** The same for a key that is text. */
+    public void split(String keyspace, String at) {
+        split(keyspace, ByteString.copyFromUtf8(at));
+    }
+
+    /** The same for a keyspace of integers. */
+    public void split(String keyspace, long at) {
+        split(keyspace, ByteString.fromHex(HexFormat.of().toHexDigits(at)));
+    }
+
+    private static String hex(ByteString bytes) {
+        return HexFormat.of().formatHex(bytes.toByteArray());
     }
 
     private synchronized void ask(String command) {
