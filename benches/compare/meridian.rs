@@ -280,7 +280,8 @@ impl Unary {
             read_at: 0,
         };
         let put = batch_item::Op::Put(v1::PutRequest { key, value, ..Default::default() });
-        let write = v1::KeyedItem { keyspace: keyspace(), item: Some(v1::BatchItem { op: Some(put) }) };
+        let write =
+            v1::KeyedItem { keyspace: keyspace(), item: Some(v1::BatchItem { op: Some(put) }), delete_range: None };
         let checks = checks.into_iter().map(check).collect();
         let request = v1::TransactRequest { checks, writes: vec![write], ..Default::default() };
         let reply: v1::TransactReply = node.call("/meridian.v1.Kv/Transact", &request).await?;

@@ -39,6 +39,8 @@ impl Level {
     pub const LATEST: Self = Self(9);
     /// Logs and snapshots have the holds of long scans.
     pub const RANGE_HOLDS: Self = Self(9);
+    /// Transactions delete ranges.
+    pub const RANGE_DELETIONS: Self = Self(9);
     /// Partitions of a dropped keyspace get a fence, and say whether they still take part in a transaction.
     pub const SAFE_PURGES: Self = Self(9);
 

@@ -323,6 +323,10 @@ bugs! {
     PagesOfSeveralMoments = "pages-of-several-moments", "release 0.8", "bank (a sum that never existed)";
     /// A keyspace is purged although it takes part in a transaction.
     PurgedAtOnce = "purged-at-once", "release 0.8", "purges (a lost write in another keyspace)";
+    /// Reads and writes pass the lock on a range that a transaction deletes.
+    DeletedRangeUnlocked = "deleted-range-unlocked", "release 0.8", "deletions (half of a range is deleted)";
+    /// A prepared deletion covers all tokens of its partition, also those that a merge brings.
+    DeletionWithoutTokens = "deletion-without-tokens", "a late step after a merge", "the model (a later row is deleted)";
     /// A snapshot takes the earliest time of its partitions.
     MomentOfEarliestPart = "moment-of-earliest-part", "a stale snapshot", "bank (a read without an acknowledged batch)";
     /// A leader with a full disk overlooks that its successor is drained, and a drained leader that its successor is full.

@@ -119,7 +119,7 @@ impl<K: KeyType> Keyspace<K> {
     /// deletes all rows: an empty prefix is an error.
     pub fn delete_range(&self, range: impl IntoRange<K>) -> DeleteRange<K> {
         let (range, deadline) = (range.into_range(), self.client.deadline());
-        DeleteRange { keyspace: self.clone(), range, session: None, deadline }
+        DeleteRange { keyspace: self.clone(), range, each_partition: false, session: None, deadline }
     }
 
     /// Reads the rows whose keys are in a range, in the order of their keys.

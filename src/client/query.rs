@@ -322,6 +322,8 @@ pub fn check_transaction(transaction: &v1::TransactRequest, items_max: usize, by
             check_count(field, count, items_max)?;
         }
     }
+    check_deletions(transaction)?;
+
     let rows = ranges.iter().fold(0_u64, |rows, range| rows.saturating_add(range.rows));
     if rows > TRANSACTION_RANGE_ROWS_MAX {
         let limit = TRANSACTION_RANGE_ROWS_MAX;
@@ -334,7 +336,8 @@ pub fn check_transaction(transaction: &v1::TransactRequest, items_max: usize, by
     };
     let of_checks = checks.iter().map(|check| check.key.len() + compared(check.condition.as_ref())).sum::<usize>();
     let of_writes = writes.iter().filter_map(|write| write.item.as_ref()).map(item_bytes).sum::<usize>();
-    check_batch_bytes(of_checks + of_writes, bytes_max)
+    let of_deletions = op::deletions_of(transaction).map(prost::Message::encoded_len).sum::<usize>();
+    check_batch_bytes(of_checks + of_writes + of_deletions, bytes_max)
 }
 
 /// Bytes of the keys and values in a batch of writes.
@@ -475,18 +478,33 @@ pub fn check_op(op: &Op) -> Result<(), Error> {
 
 /// Checks that no item of a batch names another keyspace than the batch.
 pub(crate) fn check_batch_keyspace(batch: &v1::BatchRequest) -> Result<(), Error> {
-    batch.items.iter().try_for_each(|item| check_item_keyspace(&batch.keyspace, item))
+    batch.items.iter().try_for_each(|item| check_item_keyspace(&batch.keyspace, op::keyspace_of_item(item)))
 }
 
-/// The same for the writes of a transaction.
+/// Checks the ranges that a transaction deletes, apart from their bounds.
+fn check_deletions(transaction: &v1::TransactRequest) -> Result<(), Error> {
+    if transaction.writes.iter().any(|write| write.item.is_some() && write.delete_range.is_some()) {
+        return Err(Error::field("writes", "a write of a transaction has either an item or a range, and not both"));
+    }
+
+    for (number, delete) in (1..).zip(op::deletions_of(transaction)) {
+        check_count("ranges", number, BATCH_ITEMS_MAX)?;
+        check_deletion(delete)?;
+        if delete.each_partition {
+            return Err(Error::field("each_partition", "a transaction deletes its ranges in all partitions together"));
+        }
+    }
+    Ok(())
+}
+
+/// Checks that no write of a transaction names another keyspace than its `KeyedItem`.
 pub(crate) fn check_written_keyspaces(transaction: &v1::TransactRequest) -> Result<(), Error> {
-    let mut writes = transaction.writes.iter().filter_map(|write| Some((&write.keyspace, write.item.as_ref()?)));
-    writes.try_for_each(|(keyspace, item)| check_item_keyspace(keyspace, item))
+    transaction.writes.iter().try_for_each(|write| check_item_keyspace(&write.keyspace, op::keyspace_within(write)))
 }
 
-fn check_item_keyspace(keyspace: &str, item: &v1::BatchItem) -> Result<(), Error> {
+fn check_item_keyspace(keyspace: &str, named: Option<&str>) -> Result<(), Error> {
     let keyspace = keyspace_name(keyspace);
-    let Some(named) = op::keyspace_of_item(item).filter(|named| *named != keyspace) else { return Ok(()) };
+    let Some(named) = named.filter(|named| *named != keyspace) else { return Ok(()) };
     let message = format!(
         "a write names the keyspace {named:?}, but its batch or KeyedItem is for {keyspace:?}; a batch has one keyspace, and \
          each KeyedItem of a transaction has its own"

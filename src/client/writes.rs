@@ -419,17 +419,25 @@ into_future!(Batch, BatchWritten<K>);
 
 /// Deletes all rows of a range, and returns their number. Made by [`Keyspace::delete_range`].
 ///
-/// In each partition, all rows are deleted at one moment. Different partitions do it at different moments.
+/// All rows are deleted at one moment, or none is. The range can lie in up to 1,000 partitions.
 #[derive(Debug)]
 #[must_use = "nothing is sent until it is awaited"]
 pub struct DeleteRange<K: KeyType> {
     pub(super) keyspace: Keyspace<K>,
     pub(super) range: v1::KeyRange,
+    pub(super) each_partition: bool,
     pub(super) session: Option<Session>,
     pub(super) deadline: Duration,
 }
 
 impl<K: KeyType> DeleteRange<K> {
+    /// Deletes in each partition by itself, and so in any number of them. Readers can see a part of the range, and an error can
+    /// leave a part.
+    pub const fn each_partition(mut self) -> Self {
+        self.each_partition = true;
+        self
+    }
+
     /// Adds the deletion to a session: later reads in that session see it.
     pub fn session(mut self, session: &Session) -> Self {
         self.session = Some(session.clone());
@@ -443,9 +451,9 @@ impl<K: KeyType> DeleteRange<K> {
     }
 
     async fn run(self) -> Result<u64, Error> {
-        let all = self.range == v1::KeyRange::default();
-        let (keyspace, range) = (self.keyspace.name(), Some(self.range));
-        let delete = v1::DeleteRangeRequest { keyspace, range, all, ..Default::default() };
+        let keyspace = self.keyspace.name();
+        let delete =
+            v1::DeleteRangeRequest { keyspace, each_partition: self.each_partition, ..deletion_of(self.range) };
         match self.keyspace.execute(Op::DeleteRange(delete), self.deadline).await? {
             Answer::DeleteRange(reply) => {
                 if let Some(session) = &self.session {
@@ -460,6 +468,11 @@ impl<K: KeyType> DeleteRange<K> {
 }
 
 into_future!(DeleteRange, u64);
+
+/// The request that deletes a range. Only `..` stands for all rows, and an empty prefix does not.
+pub(super) fn deletion_of(range: v1::KeyRange) -> v1::DeleteRangeRequest {
+    v1::DeleteRangeRequest { all: range == v1::KeyRange::default(), range: Some(range), ..Default::default() }
+}
 
 /// A time to live in milliseconds. At least 1, because 0 stands for "no time to live".
 pub(super) fn millis(ttl: Duration) -> u64 {

@@ -1,5 +1,6 @@
 //! Which keys a partition owns, and which part of a request lies in it.
 
+use super::item::{Item, RowRange};
 use bytes::Bytes;
 use meridian_base::error::{Error, ErrorKind};
 use meridian_base::key::{Layout, Span, Tokens, printable, token};
@@ -116,6 +117,35 @@ impl Bounds {
 
     pub(super) fn check(&self, key: &Bytes) -> Result<(), NotOwned> {
         if self.owns(key) { Ok(()) } else { Err(self.not_owned(Some(key))) }
+    }
+
+    /// Checks that the partition owns all keys of a span that have these tokens.
+    pub(super) fn check_range(&self, span: &Span, tokens: Option<Tokens>) -> Result<(), NotOwned> {
+        let part = self.part(span, tokens, false)?;
+        let is_whole = part.span == *span && part.tokens.is_none_or(|owned| owned == tokens.unwrap_or(Tokens::ALL));
+        if is_whole { Ok(()) } else { Err(self.not_owned(span.end.as_ref())) }
+    }
+
+    /// Checks that the partition owns all rows of an item.
+    pub(super) fn check_item(&self, item: &Item) -> Result<(), NotOwned> {
+        match item.range() {
+            None => self.check(&item.key),
+            // Only this partition can have the answer to an earlier attempt.
+            Some(range) if range.span.is_empty() && self.layout == Layout::Ordered => self.check(&item.key),
+            Some(range) => self.check_range(&range.span, range.tokens),
+        }
+    }
+
+    /// The rows of a range that are stored here, whether the partition is sealed or not.
+    pub(super) fn own_part(&self, range: &RowRange) -> Option<RowRange> {
+        let own = match self.layout {
+            Layout::Ordered => RowRange { span: range.span.intersect(&self.span), tokens: None },
+            Layout::Hashed => {
+                let tokens = range.tokens.unwrap_or(Tokens::ALL).intersect(&self.tokens?)?;
+                RowRange { span: range.span.clone(), tokens: Some(tokens) }
+            }
+        };
+        (!own.span.is_empty()).then_some(own)
     }
 
     /// Checks that the partition owns a position.

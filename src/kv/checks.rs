@@ -93,15 +93,7 @@ impl Checks {
     /// Refuses the checks if the partition does not own all of their keys.
     pub(super) fn check_owned(&self, bounds: &Bounds) -> Result<(), NotOwned> {
         self.rows.iter().try_for_each(|row| bounds.check(&row.key))?;
-        self.ranges.iter().try_for_each(|range| {
-            let part = bounds.part(&range.span, range.tokens, false)?;
-            let is_whole = part.span == range.span
-                && match (part.tokens, range.tokens) {
-                    (Some(owned), asked) => owned == asked.unwrap_or(Tokens::ALL),
-                    (None, _) => true,
-                };
-            if is_whole { Ok(()) } else { Err(bounds.not_owned(range.span.end.as_ref())) }
-        })
+        self.ranges.iter().try_for_each(|range| bounds.check_range(&range.span, range.tokens))
     }
 
     /// The checks that do not hold now.

@@ -12,7 +12,7 @@ use super::codec::{DecodeError, Reader, VARINT_BYTES_MAX};
 use super::codec::{crc, list, put_list, put_span, put_tokens, put_u64, put_varint};
 use super::condition::Condition;
 use super::extra::Hold;
-use super::item::{Action, ITEM_HEAD_MAX, Item, WriteId, decode_items, encode_items};
+use super::item::{Action, ITEM_HEAD_MAX, Item, RowRange, WriteId, anchor_item, decode_items, encode_items};
 use super::lock::TransactionId;
 use super::step::{Phase, Step};
 use super::table::RangeHold;
@@ -111,7 +111,9 @@ impl Op {
             Self::Single(item) => &item.key,
             Self::Batch(items) => items.first().map_or(&EMPTY, |item| &item.key),
             Self::DeleteRange { span, .. } => &span.start,
-            Self::Transaction(transaction) => transaction.items.first().map_or(&EMPTY, |item| &item.key),
+            Self::Transaction(transaction) => {
+                transaction.items.get(anchor_item(&transaction.items)).map_or(&EMPTY, |item| &item.key)
+            }
             Self::Step(step) => self.items().first().map_or(&step.position, |item| &item.key),
             Self::Etcd(command) => command.first_key().unwrap_or(&EMPTY),
             Self::Hold { .. } | Self::HoldRange(_) | Self::Release { .. } | Self::Close { .. } | Self::Forget(_) => {
@@ -120,7 +122,7 @@ impl Op {
         }
     }
 
-    /// The rows that the operation writes; none for a range.
+    /// The items that the operation writes; none for [`Self::DeleteRange`].
     #[must_use]
     pub fn items(&self) -> &[Item] {
         match self {
@@ -136,6 +138,11 @@ impl Op {
             Self::Step(step) => step.items(),
             Self::Transaction(transaction) => &transaction.items,
         }
+    }
+
+    /// The ranges among its [items](Self::items).
+    pub fn deleted_ranges(&self) -> impl Iterator<Item = &RowRange> {
+        self.items().iter().filter_map(Item::range)
     }
 
     /// The fingerprint under which a session remembers the answer to this operation.
@@ -157,7 +164,8 @@ impl Op {
     /// Whether the operation can add rows or make them longer. Otherwise it only deletes rows, or renews leases.
     #[must_use]
     pub fn adds(&self) -> bool {
-        let adds = |item: &Item| !matches!(item.action, Action::Delete { .. } | Action::Touch { .. });
+        let adds =
+            |item: &Item| !matches!(item.action, Action::Delete { .. } | Action::DeleteRange(_) | Action::Touch { .. });
         self.items().iter().any(adds) || matches!(self, Self::Etcd(command) if command.adds())
     }
 }

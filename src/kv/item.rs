@@ -1,9 +1,9 @@
-//! Writes to single rows, and the identity of a write in its session, with their encodings in log entries.
+//! Writes to single rows and ranges, and the identity of a write in its session, with their encodings in log entries.
 
-use super::codec::{DecodeError, Reader, VARINT_BYTES_MAX, put_bytes, put_u64, put_varint};
+use super::codec::{DecodeError, Reader, VARINT_BYTES_MAX, put_bytes, put_span, put_tokens, put_u64, put_varint};
 use super::condition::Condition;
 use bytes::Bytes;
-use meridian_base::key::Version;
+use meridian_base::key::{Span, Tokens, Version, token};
 
 /// Identity of a write: the same `(client, sequence)` is applied once.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -21,10 +21,10 @@ pub struct WriteId {
     pub is_part: bool,
 }
 
-/// A write to one row.
+/// A write to one row, or the deletion of a range.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Item {
-    /// The row's key.
+    /// The row's key, or the start of the range.
     pub key: Bytes,
     /// The write is done only if this holds.
     pub condition: Condition,
@@ -80,6 +80,38 @@ pub enum Action {
         /// How long the row stays.
         lifetime: Lifetime,
     },
+    /// Deletes all rows of a range, before the other items take effect. Its result has their number. It has no condition, occurs
+    /// only in transactions, and needs feature level 9.
+    DeleteRange(Box<RowRange>),
+}
+
+/// The rows that a transaction deletes together.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct RowRange {
+    /// Their keys.
+    pub span: Span,
+    /// Hashed layout: their tokens. `None`: all.
+    pub tokens: Option<Tokens>,
+}
+
+impl RowRange {
+    pub(super) fn contains(&self, key: &[u8]) -> bool {
+        self.span.contains(key) && self.tokens.is_none_or(|tokens| tokens.contains(token(key)))
+    }
+
+    /// Bytes of its bounds.
+    pub(super) fn bytes(&self) -> usize {
+        self.span.start.len() + self.span.end.as_ref().map_or(0, Bytes::len)
+    }
+
+    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+        put_span(out, &self.span);
+        put_tokens(out, self.tokens);
+    }
+
+    pub(super) fn decode(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
+        Ok(Self { span: reader.span(Bytes::copy_from_slice)?, tokens: reader.tokens()? })
+    }
 }
 
 const WITH_SESSION: u8 = 1;
@@ -89,6 +121,8 @@ const ACTION_PUT: u8 = 1;
 const ACTION_DELETE: u8 = 2;
 const ACTION_INCREMENT: u8 = 3;
 const ACTION_TOUCH: u8 = 4;
+/// A [`RowRange`] follows at once.
+const ACTION_DELETE_RANGE: u8 = 5;
 
 const RETURN_PREVIOUS: u8 = 1;
 const MUST_EXIST: u8 = 2;
@@ -123,6 +157,12 @@ impl WriteId {
     }
 }
 
+/// The position of the item whose partition is the anchor of a transaction: its first row, or else its first range.
+#[must_use]
+pub fn anchor_item(items: &[Item]) -> usize {
+    items.iter().position(|item| item.range().is_none()).unwrap_or(0)
+}
+
 pub(super) fn encode_items(items: &[Item], out: &mut Vec<u8>) {
     put_varint(out, items.len() as u64);
     items.iter().for_each(|item| item.encode(out));
@@ -145,24 +185,52 @@ impl Action {
             Self::PutFor { lifetime, .. } | Self::Touch { lifetime } | Self::IncrementFor { lifetime, .. } => {
                 Some(*lifetime)
             }
-            Self::Put { .. } | Self::Delete { .. } | Self::Increment { .. } => None,
+            Self::Put { .. } | Self::Delete { .. } | Self::Increment { .. } | Self::DeleteRange(_) => None,
         }
     }
 }
 
 impl Item {
+    /// The item that deletes a range.
+    #[must_use]
+    pub fn delete_range(range: RowRange) -> Self {
+        let key = range.span.start.clone();
+        Self { key, condition: Condition::Any, action: Action::DeleteRange(Box::new(range)), return_previous: false }
+    }
+
+    /// The range that it deletes. `None`: it writes one row.
+    #[inline]
+    #[must_use]
+    pub fn range(&self) -> Option<&RowRange> {
+        if let Action::DeleteRange(range) = &self.action { Some(range) } else { None }
+    }
+
+    /// The key of its row. `None`: it deletes a range.
+    #[inline]
+    #[must_use]
+    pub fn row_key(&self) -> Option<&Bytes> {
+        self.range().is_none().then_some(&self.key)
+    }
+
     pub(super) fn bytes_max(&self) -> usize {
-        let action =
-            if let Action::Put { value } | Action::PutFor { value, .. } = &self.action { value.len() } else { 0 };
+        let action = match &self.action {
+            Action::Put { value } | Action::PutFor { value, .. } => value.len(),
+            Action::DeleteRange(range) => range.bytes(),
+            _ => 0,
+        };
         ITEM_HEAD_MAX + self.key.len() + self.condition.bytes() + action
     }
 
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
-        let (action, must_exist) = match self.action {
+        let (action, must_exist) = match &self.action {
             Action::Put { .. } | Action::PutFor { .. } => (ACTION_PUT, false),
             Action::Touch { .. } => (ACTION_TOUCH, false),
-            Action::Delete { must_exist } => (ACTION_DELETE, must_exist),
+            Action::Delete { must_exist } => (ACTION_DELETE, *must_exist),
             Action::Increment { .. } | Action::IncrementFor { .. } => (ACTION_INCREMENT, false),
+            Action::DeleteRange(range) => {
+                out.push(ACTION_DELETE_RANGE);
+                return range.encode(out);
+            }
         };
         let lifetime = self.action.lifetime();
         let flag = |set: bool, bit: u8| if set { bit } else { 0 };
@@ -174,7 +242,7 @@ impl Item {
         self.condition.encode_content(out);
         match &self.action {
             Action::Put { value } | Action::PutFor { value, .. } => put_bytes(out, value),
-            Action::Delete { .. } | Action::Touch { .. } => {}
+            Action::Delete { .. } | Action::Touch { .. } | Action::DeleteRange(_) => {}
             Action::Increment { delta } | Action::IncrementFor { delta, .. } => put_u64(out, delta.cast_unsigned()),
         }
         if let Some(Lifetime { ms, lease }) = lifetime {
@@ -184,7 +252,12 @@ impl Item {
     }
 
     pub(super) fn decode(reader: &mut Reader<'_>, buffer: &Bytes) -> Result<Self, DecodeError> {
-        let [action, condition, flags] = reader.array()?;
+        let action = reader.u8()?;
+        if action == ACTION_DELETE_RANGE {
+            return RowRange::decode(reader).map(Self::delete_range);
+        }
+
+        let [condition, flags] = reader.array()?;
         let flags_known = match action {
             ACTION_DELETE => RETURN_PREVIOUS | MUST_EXIST,
             ACTION_PUT | ACTION_TOUCH | ACTION_INCREMENT => RETURN_PREVIOUS | WITH_LIFETIME,

@@ -107,7 +107,7 @@ pub use etcd::{
 };
 pub use extra::Hold;
 pub use footprint::Footprint;
-pub use item::{Action, Item, Lifetime, WriteId};
+pub use item::{Action, Item, Lifetime, RowRange, WriteId, anchor_item};
 pub use lock::{Keys, Lock, TransactionId};
 pub use plan::{Conclusion, Home, Homes, Plan};
 pub use records::Coordination;

@@ -1,7 +1,7 @@
 //! The id of a transaction over several partitions, and the lock that it holds on a row.
 
 use super::codec::{DecodeError, Reader, VARINT_BYTES_MAX, copy, put_bytes, put_span, put_u64, put_varint};
-use super::item::WriteId;
+use super::item::{Item, RowRange, WriteId};
 use bytes::Bytes;
 use meridian_base::error::{Error, ErrorKind};
 use meridian_base::key::{Span, Version, printable, successor};
@@ -83,7 +83,32 @@ pub struct Lock {
     pub wanted: Span,
 }
 
+impl Item {
+    /// The keys that it writes.
+    #[inline]
+    #[must_use]
+    pub fn keys(&self) -> Keys<'_> {
+        self.range().map_or(Keys::One(&self.key), |range| Keys::Range(&range.span))
+    }
+}
+
+impl RowRange {
+    /// Whether it has one of these keys. It overlaps another range whatever its tokens are.
+    pub(super) fn overlaps(&self, keys: Keys<'_>) -> bool {
+        match keys {
+            Keys::One(key) => self.contains(key),
+            Keys::Range(span) => self.span.overlaps(span),
+        }
+    }
+}
+
 impl Lock {
+    /// The lock on a range that overlaps the wanted keys.
+    pub(super) fn on_range(holder: TransactionId, range: &Span, wanted: Keys<'_>) -> Self {
+        let wanted = wanted.to_span();
+        Self { holder, key: range.start.clone().max(wanted.start.clone()), wanted }
+    }
+
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         self.holder.encode(out);
         put_bytes(out, &self.key);

@@ -2,9 +2,9 @@
 //!
 //! These are the decisions of the coordinator and of its successors. The server only carries steps and votes.
 
-use super::checks::{Checks, Failed, RangeCheck};
+use super::checks::{Checks, Failed};
 use super::command::{Op, Write};
-use super::item::Item;
+use super::item::{Item, RowRange};
 use super::lock::TransactionId;
 use super::reply::{self, Answer, Committed, Effect, ItemResult, Preview, Refusal, Vote};
 use super::session::SessionLimits;
@@ -30,11 +30,27 @@ impl Home {
         Span { end: Some(successor(&start)), start }
     }
 
-    fn of_range(self, range: &RangeCheck) -> Span {
-        let Tokens { first, last } = range.tokens.unwrap_or(Tokens::ALL);
+    fn of_range(self, span: &Span, tokens: Option<Tokens>) -> Span {
+        let Tokens { first, last } = tokens.unwrap_or(Tokens::ALL);
         match self.layout {
-            Layout::Ordered => range.span.clone(),
+            Layout::Ordered => span.clone(),
             Layout::Hashed => Span::new(position_of_token(first), last.checked_add(1).map(position_of_token)),
+        }
+    }
+
+    /// The positions of the rows of an item. An empty range has the position of its start.
+    #[must_use]
+    pub fn of_item(self, item: &Item) -> Span {
+        let positions = item.range().map(|range| self.of_range(&range.span, range.tokens));
+        positions.filter(|positions| !positions.is_empty()).unwrap_or_else(|| self.of_key(&item.key))
+    }
+
+    /// The rows of a range at some of its positions.
+    fn piece(self, range: &RowRange, positions: &Span) -> RowRange {
+        match self.layout {
+            Layout::Ordered if range.span.is_empty() => range.clone(),
+            Layout::Ordered => RowRange { span: positions.clone(), tokens: None },
+            Layout::Hashed => RowRange { span: range.span.clone(), tokens: Tokens::of_span(positions) },
         }
     }
 }
@@ -88,30 +104,44 @@ pub enum Conclusion {
 }
 
 impl Plan {
-    /// Divides a batch or a transaction with at least one item. `locate` returns the partition that has all of some
-    /// positions. `None`: it does not know the partition of a key.
+    /// Divides a batch or a transaction with at least one item. `locate` returns the partition at a position, and
+    /// all its positions. `None`: it does not know the partition of a key.
     #[must_use]
     pub fn new(
         write: &Write,
         homes: &Homes,
         map_version: u64,
-        locate: impl Fn(KeyspaceId, &Span) -> Option<PartitionId>,
+        locate: impl Fn(KeyspaceId, &Bytes) -> Option<(PartitionId, Span)>,
     ) -> Option<Self> {
         let caller = write.session.map(|session| Caller { session, fingerprint: write.op.fingerprint() });
         let outline = Outline { caller, is_batch: matches!(write.op, Op::Batch(_)), parts: Vec::new() };
         let mut plan = Self { outline, shares: Vec::new(), torn: Vec::new(), map_version };
         let mut numbers = BTreeMap::new();
         let mut add = |plan: &mut Self, home: &Home, span: Span| {
+            let (id, _) = locate(home.keyspace, &span.start).filter(|(_, owned)| owned.contains_span(&span))?;
             let next = numbers.len();
-            let number = *numbers.entry(locate(home.keyspace, &span)?).or_insert(next);
+            let number = *numbers.entry(id).or_insert(next);
             plan.extend(number, home.keyspace, span);
             Some(number)
         };
-        for ((at, item), home) in (0..).zip(write.op.items()).zip(&homes.items) {
+
+        // Rows come first, so that the anchor has one if there is any.
+        let items = || (0..).zip(write.op.items()).zip(&homes.items);
+        for ((at, item), home) in items().filter(|((_, item), _)| item.range().is_none()) {
             let number = add(&mut plan, home, home.of_key(&item.key))?;
-            plan.shares[number].items.push(item.clone());
-            plan.outline.parts[number].items.push(at);
+            plan.add_item(number, at, item.clone());
         }
+        for ((at, item), home) in items() {
+            let Some(range) = item.range() else { continue };
+            let mut rest = home.of_item(item);
+            while !rest.is_empty() {
+                let positions = rest.intersect(&locate(home.keyspace, &rest.start)?.1);
+                let number = add(&mut plan, home, positions.clone())?;
+                plan.add_item(number, at, Item::delete_range(home.piece(range, &positions)));
+                rest = rest.after(&positions, false);
+            }
+        }
+
         let Op::Transaction(transaction) = &write.op else { return Some(plan) };
         for ((at, row), home) in (0..).zip(&transaction.checks.rows).zip(&homes.rows) {
             let number = add(&mut plan, home, home.of_key(&row.key))?;
@@ -121,7 +151,7 @@ impl Plan {
         for ((at, range), home) in (0..).zip(&transaction.checks.ranges).zip(&homes.ranges) {
             if range.span.is_empty() {
                 plan.torn.extend((range.rows > 0).then_some(at));
-            } else if let Some(number) = add(&mut plan, home, home.of_range(range)) {
+            } else if let Some(number) = add(&mut plan, home, home.of_range(&range.span, range.tokens)) {
                 plan.shares[number].checks.ranges.push(range.clone());
                 plan.shares[number].ranges.push(at);
             } else {
@@ -129,6 +159,12 @@ impl Plan {
             }
         }
         Some(plan)
+    }
+
+    /// Gives a part an item, which has the position `at` in the request.
+    fn add_item(&mut self, number: usize, at: u32, item: Item) {
+        self.shares[number].items.push(item);
+        self.outline.parts[number].items.push(at);
     }
 
     /// Adds positions to a part, which may be the next new one.
@@ -268,7 +304,14 @@ impl Outline {
                 Some(Vote::Prepared { previews, .. } | Vote::Unmet { previews, .. })
                     if previews.len() == part.items.len() =>
                 {
-                    results.extend(part.items.iter().copied().zip(previews.iter().map(&result)));
+                    for (at, piece) in part.items.iter().zip(previews.iter().map(&result)) {
+                        // Only a range has pieces in several parts. Their rows add up.
+                        let add = |all: &mut ItemResult| {
+                            all.existed |= piece.existed;
+                            all.number = all.number.zip(piece.number).map(|(sum, rows)| sum.saturating_add(rows));
+                        };
+                        results.entry(*at).and_modify(add).or_insert_with(|| piece.clone());
+                    }
                 }
                 _ => return None,
             }

@@ -1,16 +1,18 @@
 //! What a partition stores of the transactions over several partitions that have not ended: their locks and new values.
 //!
-//! A row that a transaction writes is locked exclusively. Rows and ranges that it only reads are shared with other readers.
-//! In a hashed keyspace, the lock on a range covers all tokens of the partition.
+//! A row that a transaction writes is locked exclusively, and so is a range that it deletes. Rows and ranges that it only reads
+//! are shared with other readers. In a hashed keyspace, a shared range covers all tokens of the partition. A deleted one has its own
+//! tokens, because a merge can bring rows that were written after the commit.
 //!
 //! Invariants:
-//! * `written`, `read` and `ranges` have exactly the locks of `records`;
+//! * `written`, `read`, `ranges` and `deleting` have exactly the locks of `records`;
 //! * a key has at most one exclusive lock, and then no lock of another transaction;
 //! * all locked keys lie in the partition.
 
 use super::bounds::Bounds;
 use super::codec::{DecodeError, Reader, copy, index, list, mix, option};
 use super::codec::{put_bytes, put_list, put_option, put_span, put_u64, put_varint};
+use super::item::RowRange;
 use super::lock::{Keys, Lock, TransactionId};
 use super::reply::Preview;
 use super::step::{Anchor, Outline};
@@ -47,6 +49,8 @@ pub(super) struct Record {
     pub(super) reads: Vec<Bytes>,
     pub(super) ranges: Vec<Span>,
     pub(super) writes: Vec<(Bytes, NewRow)>,
+    /// None of them is empty.
+    pub(super) deleted: Vec<RowRange>,
 }
 
 /// What becomes of a row if the transaction commits.
@@ -78,8 +82,10 @@ pub(super) struct Records {
     written: BTreeMap<Bytes, (TransactionId, Version)>,
     /// Shared locks on rows.
     read: BTreeMap<Bytes, BTreeSet<TransactionId>>,
-    /// The records that lock ranges.
+    /// The records with shared locks on ranges.
     ranges: BTreeSet<PartId>,
+    /// The records that delete ranges.
+    deleting: BTreeSet<PartId>,
     bytes: usize,
     /// The highest [fence](super::Phase::Fence) so far, or 0.
     fence: u64,
@@ -107,7 +113,10 @@ impl Records {
         let mut exact = Self::default();
         exact.merge(self.clone());
         invariant!(
-            self.written == exact.written && self.read == exact.read && self.ranges == exact.ranges,
+            self.written == exact.written
+                && self.read == exact.read
+                && self.ranges == exact.ranges
+                && self.deleting == exact.deleting,
             "the locks are those of the prepared transactions"
         );
         invariant!(self.bytes == exact.bytes, "the counted bytes are those of the records");
@@ -117,6 +126,8 @@ impl Records {
             for (key, _) in &record.writes {
                 let mut holders = self.read.get(key).into_iter().flatten().chain([&self.written[key].0]);
                 invariant!(holders.all(|holder| holder == id), "an exclusive lock excludes other transactions");
+                let mut deleters = self.deleters(Keys::One(key));
+                invariant!(deleters.all(|(holder, ..)| holder == *id), "a deleted range excludes other writers");
             }
         }
     }
@@ -125,6 +136,11 @@ impl Records {
     #[inline]
     pub(super) fn is_unlocked(&self) -> bool {
         self.records.is_empty()
+    }
+
+    /// Whether only a snapshot of feature level 9 can have these.
+    pub(super) fn needs_level_9(&self) -> bool {
+        self.fence > 0 || !self.deleting.is_empty()
     }
 
     pub(super) const fn fence(&self) -> u64 {
@@ -149,13 +165,30 @@ impl Records {
 
     /// An exclusive lock on one of these keys, of a part that was prepared at or before `until`.
     pub(super) fn writer(&self, keys: Keys<'_>, until: Version) -> Option<Lock> {
-        let (key, (holder, _)) = of_keys(&self.written, keys).find(|(_, (_, at))| *at <= until)?;
-        Some(Lock { holder: *holder, key: key.clone(), wanted: keys.to_span() })
+        if let Some((key, (holder, _))) = of_keys(&self.written, keys).find(|(_, (_, at))| *at <= until) {
+            return Some(Lock { holder: *holder, key: key.clone(), wanted: keys.to_span() });
+        }
+        let (holder, _, range) = self.deleters(keys).find(|(_, at, _)| *at <= until)?;
+        Some(Lock::on_range(holder, &range.span, keys))
+    }
+
+    /// The deleted ranges that have one of these keys, each with its transaction and the time of its record.
+    fn deleters<'a>(&'a self, keys: Keys<'a>) -> impl Iterator<Item = (TransactionId, Version, &'a RowRange)> {
+        self.deleting.iter().filter(|_| !planted(Bug::DeletedRangeUnlocked)).flat_map(move |part| {
+            let record = &self.records[part];
+            record.deleted.iter().filter(move |range| range.overlaps(keys)).map(|range| (part.0, record.at, range))
+        })
+    }
+
+    /// The ranges that a transaction deletes here.
+    pub(super) fn deleted_by(&self, id: TransactionId) -> impl Iterator<Item = &RowRange> {
+        self.deleting.range((id, 0)..=(id, u32::MAX)).flat_map(|part| &self.records[part].deleted)
     }
 
     /// When the first of the parts that write these keys was prepared.
     pub(super) fn first_prepared(&self, span: &Span) -> Option<Version> {
-        of_keys(&self.written, Keys::Range(span)).map(|(_, (_, at))| *at).min()
+        let of_rows = of_keys(&self.written, Keys::Range(span)).map(|(_, (_, at))| *at);
+        of_rows.chain(self.deleters(Keys::Range(span)).map(|(_, at, _)| at)).min()
     }
 
     /// Any lock on one of these keys.
@@ -175,8 +208,7 @@ impl Records {
         }
         self.ranges.iter().find_map(|part| {
             let range = self.records[part].ranges.iter().find(|range| keys.overlap(range))?;
-            let wanted = keys.to_span();
-            Some(Lock { holder: part.0, key: range.start.clone().max(wanted.start.clone()), wanted })
+            Some(Lock::on_range(part.0, range, keys))
         })
     }
 
@@ -190,6 +222,9 @@ impl Records {
         if !record.ranges.is_empty() {
             self.ranges.insert(part);
         }
+        if !record.deleted.is_empty() {
+            self.deleting.insert(part);
+        }
         match self.records.entry(part) {
             Entry::Vacant(slot) => drop(slot.insert(record)),
             Entry::Occupied(mut slot) => {
@@ -198,6 +233,7 @@ impl Records {
                 whole.previews.extend(record.previews);
                 whole.reads.extend(record.reads);
                 whole.writes.extend(record.writes);
+                whole.deleted.extend(record.deleted);
                 // In a hashed keyspace both pieces have the same ranges.
                 let new: Vec<Span> = record.ranges.into_iter().filter(|range| !whole.ranges.contains(range)).collect();
                 whole.ranges.extend(new);
@@ -214,6 +250,7 @@ impl Records {
             let record = self.records.remove(&part).expect("it was found above");
             self.bytes -= record.bytes();
             self.ranges.remove(&part);
+            self.deleting.remove(&part);
             record.writes.iter().for_each(|(key, _)| _ = self.written.remove(key));
             for key in &record.reads {
                 if self.read.get_mut(key).is_some_and(|holders| holders.remove(&id) && holders.is_empty()) {
@@ -258,6 +295,7 @@ impl Records {
                 reads: record.reads.iter().filter(|key| bounds.holds(key)).cloned().collect(),
                 ranges: record.ranges.iter().filter_map(own_range).collect(),
                 writes: record.writes.iter().filter(|(key, _)| bounds.holds(key)).cloned().collect(),
+                deleted: record.deleted.iter().filter_map(|range| bounds.own_part(range)).collect(),
             };
             if has_head || piece.locks() > 0 {
                 own.insert(*part, piece);
@@ -292,9 +330,12 @@ impl Records {
             out
         };
         let records = self.records.iter().map(|((id, part), record)| {
-            let mut out = begin(RECORD, id);
+            let mut out = begin(if record.deleted.is_empty() { RECORD } else { DELETING_RECORD }, id);
             put_varint(&mut out, (*part).into());
             record.encode(&mut out);
+            if !record.deleted.is_empty() {
+                put_list(&mut out, &record.deleted, RowRange::encode);
+            }
             out
         });
         let coordinations = self.coordinations.iter().map(|(id, coordination)| {
@@ -315,7 +356,14 @@ impl Records {
     /// Adds the content of one frame of a snapshot.
     pub(super) fn restore(&mut self, reader: &mut Reader<'_>) -> Result<(), DecodeError> {
         match reader.u8()? {
-            RECORD => self.insert((TransactionId::decode(reader)?, index(reader)?), Record::decode(reader)?),
+            kind @ (RECORD | DELETING_RECORD) => {
+                let part = (TransactionId::decode(reader)?, index(reader)?);
+                let mut record = Record::decode(reader)?;
+                if kind == DELETING_RECORD {
+                    record.deleted = list(reader, RowRange::decode)?;
+                }
+                self.insert(part, record);
+            }
             COORDINATION => {
                 let id = TransactionId::decode(reader)?;
                 let (map_version, outline) = (reader.varint()?, Outline::decode(reader)?);
@@ -331,6 +379,8 @@ impl Records {
 const RECORD: u8 = 1;
 const COORDINATION: u8 = 2;
 const FENCE: u8 = 3;
+/// A record, followed by the ranges that it deletes.
+const DELETING_RECORD: u8 = 4;
 
 const PUT: u8 = 1;
 const DELETE: u8 = 2;
@@ -339,7 +389,7 @@ const TOUCH: u8 = 3;
 impl Record {
     /// Number of rows and ranges that it locks.
     pub(super) const fn locks(&self) -> usize {
-        self.reads.len() + self.ranges.len() + self.writes.len()
+        self.reads.len() + self.ranges.len() + self.writes.len() + self.deleted.len()
     }
 
     fn bytes(&self) -> usize {
@@ -350,6 +400,7 @@ impl Record {
             + self.reads.iter().map(Bytes::len).sum::<usize>()
             + self.ranges.iter().map(range).sum::<usize>()
             + self.writes.iter().map(|(key, row)| key.len() + value(row)).sum::<usize>()
+            + self.deleted.iter().map(RowRange::bytes).sum::<usize>()
     }
 
     fn encode(&self, out: &mut Vec<u8>) {
@@ -392,6 +443,7 @@ impl Record {
             reads: list(reader, copy)?,
             ranges: list(reader, |reader| reader.span(Bytes::copy_from_slice))?,
             writes: list(reader, write)?,
+            deleted: Vec::new(),
         })
     }
 }

@@ -131,7 +131,7 @@ pub struct ItemResult {
     pub existed: bool,
     /// The row as it was before, if the write asked for it and the row existed.
     pub previous: Option<Row>,
-    /// The number after an increment.
+    /// The number after an increment, or the number of rows that a range had.
     pub number: Option<i64>,
 }
 

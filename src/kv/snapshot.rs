@@ -25,7 +25,7 @@
 //! | 4 | partitions whose changes are remembered for watchers. The changes are in frames of their own, and so are the [`Horizons`] |
 //! | 5 | partitions with [`Records`] of transactions over several partitions, each in a frame of its own |
 //! | 6 | partitions whose sessions have answers to the items of a batch that is not atomic |
-//! | 7 | partitions whose rows a scan [holds](super::RangeHold), or with a [fence](super::Phase::Fence). Only feature level 9 has these |
+//! | 7 | partitions whose rows a scan [holds](super::RangeHold), with a [fence](super::Phase::Fence), or with a record that deletes ranges. Only feature level 9 has these |
 //!
 //! Each checksum depends on all frames before it. So [`Restore`] notices if a frame was changed, lost, repeated or
 //! moved. It takes the bytes in pieces of any length.
@@ -59,7 +59,7 @@ const SNAPSHOT_FORMAT_CHANGES: u8 = 4;
 const SNAPSHOT_FORMAT_RECORDS: u8 = 5;
 /// The format of a state with answers to the items of a batch.
 const SNAPSHOT_FORMAT_ITEMS: u8 = 6;
-/// The format of a state with holds of ranges, or with a fence.
+/// The format of a state with holds of ranges, a fence, or a record that deletes ranges.
 const SNAPSHOT_FORMAT_HELD: u8 = 7;
 
 const HEADER: u8 = 1;
@@ -161,7 +161,7 @@ impl RunningSnapshot {
         let changes_until = state.table.history().filter(|_| with_changes).map(|_| state.last_version);
         let has_holds = with_changes && state.table.history().is_some_and(|history| !history.held.is_empty());
         let format = match changes_until {
-            _ if has_holds || state.records.fence() > 0 => SNAPSHOT_FORMAT_HELD,
+            _ if has_holds || state.records.needs_level_9() => SNAPSHOT_FORMAT_HELD,
             _ if sessions.has_items() => SNAPSHOT_FORMAT_ITEMS,
             _ if !state.records.is_empty() => SNAPSHOT_FORMAT_RECORDS,
             Some(_) => SNAPSHOT_FORMAT_CHANGES,

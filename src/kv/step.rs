@@ -1,7 +1,7 @@
 //! The steps of a transaction over several partitions, as they stand in the logs of its participants.
 //!
-//! A transaction has one *part* in each partition in which it reads or writes. Part 0 has the first key that it writes. The
-//! partition that owns this key is the *anchor*, and its log decides the outcome. The leader of the anchor is the
+//! A transaction has one *part* in each partition in which it reads or writes. Part 0 has the first key that it writes, or
+//! else the start of its first range. The partition that owns this key is the *anchor*, and its log decides the outcome. The leader of the anchor is the
 //! *coordinator*.
 //!
 //! ```text
@@ -146,7 +146,7 @@ pub struct Part {
     pub span: Span,
     /// The position of one row. After a split, the partition that owns it answers for the part.
     pub head: Bytes,
-    /// For each item of the part, its position in the client's request.
+    /// For each item of the part, its position in the client's request. A range has an item in each of its parts.
     pub items: Vec<u32>,
 }
 
@@ -204,7 +204,7 @@ impl Step {
             checks.rows.iter().any(|row| keys.contains(&row.key))
                 || checks.ranges.iter().any(|range| keys.overlaps(&range.span))
         };
-        items.iter().any(|item| keys.contains(&item.key)) || or_reads && reads()
+        items.iter().any(|item| item.keys().overlap(keys)) || or_reads && reads()
     }
 
     /// Most bytes of the encoded step, besides its checks and items.

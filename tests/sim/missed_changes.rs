@@ -195,7 +195,7 @@ fn the_token_of_a_transaction_knows_a_merge_that_its_coordinator_has_missed() {
 
         let write = |keyspace: &str| {
             let put = v1::batch_item::Op::Put(v1::PutRequest { key: "x".into(), ..Default::default() });
-            v1::KeyedItem { keyspace: keyspace.into(), item: Some(v1::BatchItem { op: Some(put) }) }
+            v1::KeyedItem { keyspace: keyspace.into(), item: Some(v1::BatchItem { op: Some(put) }), delete_range: None }
         };
         let request = v1::TransactRequest { writes: vec![write("anchor"), write("default")], ..Default::default() };
         let answer = cluster

@@ -73,13 +73,14 @@ const REVERSION: &str = "panic: follower log reversion";
 
 /// These bugs need orders of messages that a whole cluster produces too rarely. The model of transactions in
 /// `src/kv/tests/protocol.rs` detects them.
-const IN_MODEL: [Bug; 7] = [
+const IN_MODEL: [Bug; 8] = [
     Bug::SharedLockIgnored,
     Bug::LatePrepareAccepted,
     Bug::SplitCopiesRecords,
     Bug::ToldBeforeLogged,
     Bug::LastCommitIgnoresTimes,
     Bug::LastCommitRepeatsWrite,
+    Bug::DeletionWithoutTokens,
     Bug::AbortedWithoutRefusal,
 ];
 
@@ -229,6 +230,7 @@ fn provocation(bug: Bug) -> Provocation {
         | Bug::ToldBeforeLogged
         | Bug::LastCommitIgnoresTimes
         | Bug::LastCommitRepeatsWrite
+        | Bug::DeletionWithoutTokens
         | Bug::AbortedWithoutRefusal) => {
             unreachable!("{bug:?} is in the list of the model")
         }
@@ -243,6 +245,7 @@ fn provocation(bug: Bug) -> Provocation {
         Bug::LeaseOfOwnLength => new(10, &[Register], &[], one_long_lease, STALE),
         Bug::ChangeReturnsEarly => unreachable!("the drill detects {bug:?}"),
         Bug::PurgedAtOnce => new(5, &[Register], &[], |plan| plan.features.purges = true, &["purge-"]),
+        Bug::DeletedRangeUnlocked => new(10, &[Register], &[], |plan| plan.features.deletions = true, &["deletion-"]),
         Bug::TornReads => new(5, &[Transfers], &[], nothing, &["broken-sum", "wrong-count", "not-linearizable"]),
         Bug::BrokenPauseBelieved => {
             new(20, &[Transfers], CUTS, nothing, &["broken-sum", "wrong-count", "not-linearizable"])

@@ -1147,7 +1147,7 @@ type WriteReply struct {
 	Existed bool `protobuf:"varint,3,opt,name=existed,proto3" json:"existed,omitempty"`
 	// With `return_previous`: the row as it was before the write, if it existed.
 	Previous *Row `protobuf:"bytes,4,opt,name=previous,proto3" json:"previous,omitempty"`
-	// For increments: the new number.
+	// For increments: the new number. For the deletion of a range: the number of its rows.
 	Number *int64 `protobuf:"zigzag64,5,opt,name=number,proto3,oneof" json:"number,omitempty"`
 	// Which partition and which node applied the write.
 	Info *WriteInfo `protobuf:"bytes,6,opt,name=info,proto3" json:"info,omitempty"`
@@ -1956,7 +1956,10 @@ type KeyedItem struct {
 	// Name of the keyspace. Empty: `default`.
 	Keyspace string `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
 	// The write. A condition in it must hold as well.
-	Item          *BatchItem `protobuf:"bytes,2,opt,name=item,proto3" json:"item,omitempty"`
+	Item *BatchItem `protobuf:"bytes,2,opt,name=item,proto3" json:"item,omitempty"`
+	// Instead of `item`: deletes the rows of a range, before the other writes take effect. `WriteReply.number` counts them. Its
+	// keyspace and its session are treated as those of an item.
+	DeleteRange   *DeleteRangeRequest `protobuf:"bytes,3,opt,name=delete_range,json=deleteRange,proto3" json:"delete_range,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2005,6 +2008,13 @@ func (x *KeyedItem) GetItem() *BatchItem {
 	return nil
 }
 
+func (x *KeyedItem) GetDeleteRange() *DeleteRangeRequest {
+	if x != nil {
+		return x.DeleteRange
+	}
+	return nil
+}
+
 // What became of a transaction.
 type TransactReply struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -2024,7 +2034,9 @@ type TransactReply struct {
 	// For transactions with writes: where they were applied.
 	Info *WriteInfo `protobuf:"bytes,7,opt,name=info,proto3" json:"info,omitempty"`
 	// For transactions without writes: which replicas have checked the rows, one item for each partition.
-	Reads         []*ReadInfo `protobuf:"bytes,8,rep,name=reads,proto3" json:"reads,omitempty"`
+	Reads []*ReadInfo `protobuf:"bytes,8,rep,name=reads,proto3" json:"reads,omitempty"`
+	// For a transaction that has deleted a range over several partitions: where it was applied, one item for each partition.
+	Parts         []*WriteInfo `protobuf:"bytes,9,rep,name=parts,proto3" json:"parts,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2115,6 +2127,13 @@ func (x *TransactReply) GetReads() []*ReadInfo {
 	return nil
 }
 
+func (x *TransactReply) GetParts() []*WriteInfo {
+	if x != nil {
+		return x.Parts
+	}
+	return nil
+}
+
 // Deletes all rows of a range.
 type DeleteRangeRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -2127,7 +2146,10 @@ type DeleteRangeRequest struct {
 	// Deletes only keys that begin with these bytes, as in `ScanRequest.prefix`.
 	Prefix []byte `protobuf:"bytes,4,opt,name=prefix,proto3" json:"prefix,omitempty"`
 	// Allows a request without bounds and without a prefix, which deletes all rows of the keyspace.
-	All           bool `protobuf:"varint,5,opt,name=all,proto3" json:"all,omitempty"`
+	All bool `protobuf:"varint,5,opt,name=all,proto3" json:"all,omitempty"`
+	// Deletes in each partition by itself, and so in any number of them. Readers can see a part of the range, and an error can
+	// leave a part. Not in transactions.
+	EachPartition bool `protobuf:"varint,6,opt,name=each_partition,json=eachPartition,proto3" json:"each_partition,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2193,6 +2215,13 @@ func (x *DeleteRangeRequest) GetPrefix() []byte {
 func (x *DeleteRangeRequest) GetAll() bool {
 	if x != nil {
 		return x.All
+	}
+	return false
+}
+
+func (x *DeleteRangeRequest) GetEachPartition() bool {
+	if x != nil {
+		return x.EachPartition
 	}
 	return false
 }
@@ -2814,19 +2843,22 @@ type WatchRowsRequest struct {
 	Range *KeyRange `protobuf:"bytes,2,opt,name=range,proto3" json:"range,omitempty"`
 	// Watches only keys that begin with these bytes, as in `ScanRequest.prefix`.
 	Prefix []byte `protobuf:"bytes,3,opt,name=prefix,proto3" json:"prefix,omitempty"`
-	// Continue behind the changes of this `WatchRowsReply.token`. All other fields must be the same as before. If the
+	// Continue behind the changes of this `WatchRowsReply.token`. The keys must be the same as before. If the
 	// changes since then are no longer known, the call fails with HISTORY_COMPACTED. Empty: from now on.
 	Token []byte `protobuf:"bytes,4,opt,name=token,proto3" json:"token,omitempty"`
 	// Return the value of each row before its change, too.
 	Previous bool `protobuf:"varint,5,opt,name=previous,proto3" json:"previous,omitempty"`
 	// Return keys and versions without values.
 	KeysOnly bool `protobuf:"varint,6,opt,name=keys_only,json=keysOnly,proto3" json:"keys_only,omitempty"`
-	// Return the changes of all partitions in the order of their versions, and all changes with the same version in one
-	// reply. No change comes while one of the partitions has no quorum.
+	// Return all changes with the same version in one reply, however many they are. Without it, that holds up to 2 MiB, or
+	// with `parts` up to 8 MiB.
 	Ordered bool `protobuf:"varint,7,opt,name=ordered,proto3" json:"ordered,omitempty"`
-	// True: many changes are sent in several replies (see `WatchRowsReply.more`). False: all changes with the same version
-	// are one message, whatever its size.
-	Parts         bool `protobuf:"varint,8,opt,name=parts,proto3" json:"parts,omitempty"`
+	// True: many changes are sent in several replies (see `WatchRowsReply.more`). False, and with `ordered`: all changes with
+	// the same version are one message, whatever its size.
+	Parts bool `protobuf:"varint,8,opt,name=parts,proto3" json:"parts,omitempty"`
+	// Return the changes of each partition as they come. Without it, all changes come in the order of their versions, and none
+	// comes while one of the partitions has no quorum. Excludes `ordered`.
+	Unordered     bool `protobuf:"varint,9,opt,name=unordered,proto3" json:"unordered,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2913,6 +2945,13 @@ func (x *WatchRowsRequest) GetOrdered() bool {
 func (x *WatchRowsRequest) GetParts() bool {
 	if x != nil {
 		return x.Parts
+	}
+	return false
+}
+
+func (x *WatchRowsRequest) GetUnordered() bool {
+	if x != nil {
+		return x.Unordered
 	}
 	return false
 }
@@ -4852,10 +4891,11 @@ const file_meridian_v1_kv_proto_rawDesc = "" +
 	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\x12(\n" +
 	"\x04part\x18\x02 \x01(\v2\x14.meridian.v1.CoveredR\x04part\x12\x12\n" +
 	"\x04rows\x18\x03 \x01(\x04R\x04rows\x12\x17\n" +
-	"\aread_at\x18\x04 \x01(\x06R\x06readAt\"S\n" +
+	"\aread_at\x18\x04 \x01(\x06R\x06readAt\"\x97\x01\n" +
 	"\tKeyedItem\x12\x1a\n" +
 	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\x12*\n" +
-	"\x04item\x18\x02 \x01(\v2\x16.meridian.v1.BatchItemR\x04item\"\xba\x02\n" +
+	"\x04item\x18\x02 \x01(\v2\x16.meridian.v1.BatchItemR\x04item\x12B\n" +
+	"\fdelete_range\x18\x03 \x01(\v2\x1f.meridian.v1.DeleteRangeRequestR\vdeleteRange\"\xe8\x02\n" +
 	"\rTransactReply\x12\x18\n" +
 	"\aapplied\x18\x01 \x01(\bR\aapplied\x12\x18\n" +
 	"\aversion\x18\x02 \x01(\x04R\aversion\x12/\n" +
@@ -4864,13 +4904,15 @@ const file_meridian_v1_kv_proto_rawDesc = "" +
 	"\x0echanged_ranges\x18\x05 \x03(\rR\rchangedRanges\x12!\n" +
 	"\funmet_writes\x18\x06 \x03(\rR\vunmetWrites\x12*\n" +
 	"\x04info\x18\a \x01(\v2\x16.meridian.v1.WriteInfoR\x04info\x12+\n" +
-	"\x05reads\x18\b \x03(\v2\x15.meridian.v1.ReadInfoR\x05reads\"\xbc\x01\n" +
+	"\x05reads\x18\b \x03(\v2\x15.meridian.v1.ReadInfoR\x05reads\x12,\n" +
+	"\x05parts\x18\t \x03(\v2\x16.meridian.v1.WriteInfoR\x05parts\"\xe3\x01\n" +
 	"\x12DeleteRangeRequest\x12\x1a\n" +
 	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\x12+\n" +
 	"\x05range\x18\x02 \x01(\v2\x15.meridian.v1.KeyRangeR\x05range\x123\n" +
 	"\asession\x18\x03 \x01(\v2\x19.meridian.v1.WriteSessionR\asession\x12\x16\n" +
 	"\x06prefix\x18\x04 \x01(\fR\x06prefix\x12\x10\n" +
-	"\x03all\x18\x05 \x01(\bR\x03all\"\x8a\x01\n" +
+	"\x03all\x18\x05 \x01(\bR\x03all\x12%\n" +
+	"\x0eeach_partition\x18\x06 \x01(\bR\reachPartition\"\x8a\x01\n" +
 	"\x10DeleteRangeReply\x12\x18\n" +
 	"\adeleted\x18\x01 \x01(\x04R\adeleted\x12,\n" +
 	"\x05infos\x18\x02 \x03(\v2\x16.meridian.v1.WriteInfoR\x05infos\x12.\n" +
@@ -4926,7 +4968,7 @@ const file_meridian_v1_kv_proto_rawDesc = "" +
 	"\x05error\x18\x03 \x01(\v2\x12.meridian.v1.ErrorR\x05error\"c\n" +
 	"\aCovered\x12+\n" +
 	"\x05range\x18\x01 \x01(\v2\x15.meridian.v1.KeyRangeR\x05range\x12+\n" +
-	"\x06tokens\x18\x02 \x01(\v2\x13.meridian.v1.TokensR\x06tokens\"\xf2\x01\n" +
+	"\x06tokens\x18\x02 \x01(\v2\x13.meridian.v1.TokensR\x06tokens\"\x90\x02\n" +
 	"\x10WatchRowsRequest\x12\x1a\n" +
 	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\x12+\n" +
 	"\x05range\x18\x02 \x01(\v2\x15.meridian.v1.KeyRangeR\x05range\x12\x16\n" +
@@ -4935,7 +4977,8 @@ const file_meridian_v1_kv_proto_rawDesc = "" +
 	"\bprevious\x18\x05 \x01(\bR\bprevious\x12\x1b\n" +
 	"\tkeys_only\x18\x06 \x01(\bR\bkeysOnly\x12\x18\n" +
 	"\aordered\x18\a \x01(\bR\aordered\x12\x14\n" +
-	"\x05parts\x18\b \x01(\bR\x05parts\"\xa2\x01\n" +
+	"\x05parts\x18\b \x01(\bR\x05parts\x12\x1c\n" +
+	"\tunordered\x18\t \x01(\bR\tunordered\"\xa2\x01\n" +
 	"\x0eWatchRowsReply\x120\n" +
 	"\achanges\x18\x01 \x03(\v2\x16.meridian.v1.RowChangeR\achanges\x12\x14\n" +
 	"\x05token\x18\x02 \x01(\fR\x05token\x12\x18\n" +
@@ -5209,107 +5252,109 @@ var file_meridian_v1_kv_proto_depIdxs = []int32{
 	4,   // 33: meridian.v1.RowCheck.condition:type_name -> meridian.v1.Condition
 	31,  // 34: meridian.v1.RangeCheck.part:type_name -> meridian.v1.Covered
 	16,  // 35: meridian.v1.KeyedItem.item:type_name -> meridian.v1.BatchItem
-	14,  // 36: meridian.v1.TransactReply.writes:type_name -> meridian.v1.WriteReply
-	15,  // 37: meridian.v1.TransactReply.info:type_name -> meridian.v1.WriteInfo
-	57,  // 38: meridian.v1.TransactReply.reads:type_name -> meridian.v1.ReadInfo
-	60,  // 39: meridian.v1.DeleteRangeRequest.range:type_name -> meridian.v1.KeyRange
-	3,   // 40: meridian.v1.DeleteRangeRequest.session:type_name -> meridian.v1.WriteSession
-	15,  // 41: meridian.v1.DeleteRangeReply.infos:type_name -> meridian.v1.WriteInfo
-	31,  // 42: meridian.v1.DeleteRangeReply.covered:type_name -> meridian.v1.Covered
-	60,  // 43: meridian.v1.ScanRequest.range:type_name -> meridian.v1.KeyRange
-	0,   // 44: meridian.v1.ScanRequest.order:type_name -> meridian.v1.Order
-	55,  // 45: meridian.v1.ScanRequest.options:type_name -> meridian.v1.ReadOptions
-	1,   // 46: meridian.v1.ScanRequest.on_partition_failure:type_name -> meridian.v1.OnPartitionFailure
-	35,  // 47: meridian.v1.ScanRequest.changes:type_name -> meridian.v1.ChangesQuery
-	2,   // 48: meridian.v1.ScanRequest.hold:type_name -> meridian.v1.HoldAction
-	56,  // 49: meridian.v1.PackedRows.rows:type_name -> meridian.v1.Row
-	56,  // 50: meridian.v1.ScanReply.rows:type_name -> meridian.v1.Row
-	57,  // 51: meridian.v1.ScanReply.reads:type_name -> meridian.v1.ReadInfo
-	30,  // 52: meridian.v1.ScanReply.missing:type_name -> meridian.v1.MissingRange
-	31,  // 53: meridian.v1.ScanReply.covered:type_name -> meridian.v1.Covered
-	22,  // 54: meridian.v1.ScanReply.checks:type_name -> meridian.v1.RangeCheck
-	38,  // 55: meridian.v1.ScanReply.changes:type_name -> meridian.v1.Changes
-	31,  // 56: meridian.v1.ScanReply.listed:type_name -> meridian.v1.Covered
-	60,  // 57: meridian.v1.MissingRange.range:type_name -> meridian.v1.KeyRange
-	59,  // 58: meridian.v1.MissingRange.error:type_name -> meridian.v1.Error
-	60,  // 59: meridian.v1.Covered.range:type_name -> meridian.v1.KeyRange
-	53,  // 60: meridian.v1.Covered.tokens:type_name -> meridian.v1.Tokens
-	60,  // 61: meridian.v1.WatchRowsRequest.range:type_name -> meridian.v1.KeyRange
-	34,  // 62: meridian.v1.WatchRowsReply.changes:type_name -> meridian.v1.RowChange
-	56,  // 63: meridian.v1.RowChange.previous:type_name -> meridian.v1.Row
-	37,  // 64: meridian.v1.ChangesQuery.after:type_name -> meridian.v1.ChangesPosition
-	36,  // 65: meridian.v1.ChangesQuery.hold:type_name -> meridian.v1.ScanHold
-	34,  // 66: meridian.v1.Changes.changes:type_name -> meridian.v1.RowChange
-	37,  // 67: meridian.v1.Changes.position:type_name -> meridian.v1.ChangesPosition
-	60,  // 68: meridian.v1.CountRequest.range:type_name -> meridian.v1.KeyRange
-	55,  // 69: meridian.v1.CountRequest.options:type_name -> meridian.v1.ReadOptions
-	57,  // 70: meridian.v1.CountReply.reads:type_name -> meridian.v1.ReadInfo
-	31,  // 71: meridian.v1.CountReply.covered:type_name -> meridian.v1.Covered
-	42,  // 72: meridian.v1.SnapshotRequest.left_out:type_name -> meridian.v1.LeftOut
-	51,  // 73: meridian.v1.PipelineRequest.requests:type_name -> meridian.v1.Request
-	49,  // 74: meridian.v1.PipelineRequest.traces:type_name -> meridian.v1.RequestTrace
-	54,  // 75: meridian.v1.PipelineReply.replies:type_name -> meridian.v1.Reply
-	52,  // 76: meridian.v1.Request.route:type_name -> meridian.v1.Route
-	5,   // 77: meridian.v1.Request.get:type_name -> meridian.v1.GetRequest
-	7,   // 78: meridian.v1.Request.batch_get:type_name -> meridian.v1.BatchGetRequest
-	10,  // 79: meridian.v1.Request.put:type_name -> meridian.v1.PutRequest
-	11,  // 80: meridian.v1.Request.delete:type_name -> meridian.v1.DeleteRequest
-	12,  // 81: meridian.v1.Request.compare_and_set:type_name -> meridian.v1.CompareAndSetRequest
-	13,  // 82: meridian.v1.Request.increment:type_name -> meridian.v1.IncrementRequest
-	17,  // 83: meridian.v1.Request.write:type_name -> meridian.v1.BatchRequest
-	25,  // 84: meridian.v1.Request.delete_range:type_name -> meridian.v1.DeleteRangeRequest
-	27,  // 85: meridian.v1.Request.scan:type_name -> meridian.v1.ScanRequest
-	39,  // 86: meridian.v1.Request.count:type_name -> meridian.v1.CountRequest
-	44,  // 87: meridian.v1.Request.open_session:type_name -> meridian.v1.OpenSessionRequest
-	53,  // 88: meridian.v1.Route.tokens:type_name -> meridian.v1.Tokens
-	59,  // 89: meridian.v1.Reply.error:type_name -> meridian.v1.Error
-	6,   // 90: meridian.v1.Reply.get:type_name -> meridian.v1.GetReply
-	8,   // 91: meridian.v1.Reply.batch_get:type_name -> meridian.v1.BatchGetReply
-	14,  // 92: meridian.v1.Reply.write:type_name -> meridian.v1.WriteReply
-	18,  // 93: meridian.v1.Reply.batch:type_name -> meridian.v1.BatchReply
-	26,  // 94: meridian.v1.Reply.delete_range:type_name -> meridian.v1.DeleteRangeReply
-	29,  // 95: meridian.v1.Reply.scan:type_name -> meridian.v1.ScanReply
-	40,  // 96: meridian.v1.Reply.count:type_name -> meridian.v1.CountReply
-	45,  // 97: meridian.v1.Reply.open_session:type_name -> meridian.v1.OpenSessionReply
-	5,   // 98: meridian.v1.Kv.Get:input_type -> meridian.v1.GetRequest
-	7,   // 99: meridian.v1.Kv.BatchGet:input_type -> meridian.v1.BatchGetRequest
-	10,  // 100: meridian.v1.Kv.Put:input_type -> meridian.v1.PutRequest
-	11,  // 101: meridian.v1.Kv.Delete:input_type -> meridian.v1.DeleteRequest
-	12,  // 102: meridian.v1.Kv.CompareAndSet:input_type -> meridian.v1.CompareAndSetRequest
-	13,  // 103: meridian.v1.Kv.Increment:input_type -> meridian.v1.IncrementRequest
-	17,  // 104: meridian.v1.Kv.Write:input_type -> meridian.v1.BatchRequest
-	20,  // 105: meridian.v1.Kv.Transact:input_type -> meridian.v1.TransactRequest
-	25,  // 106: meridian.v1.Kv.DeleteRange:input_type -> meridian.v1.DeleteRangeRequest
-	27,  // 107: meridian.v1.Kv.Scan:input_type -> meridian.v1.ScanRequest
-	27,  // 108: meridian.v1.Kv.ScanStream:input_type -> meridian.v1.ScanRequest
-	39,  // 109: meridian.v1.Kv.Count:input_type -> meridian.v1.CountRequest
-	32,  // 110: meridian.v1.Kv.WatchRows:input_type -> meridian.v1.WatchRowsRequest
-	41,  // 111: meridian.v1.Kv.Snapshot:input_type -> meridian.v1.SnapshotRequest
-	44,  // 112: meridian.v1.Kv.OpenSession:input_type -> meridian.v1.OpenSessionRequest
-	46,  // 113: meridian.v1.Kv.Lease:input_type -> meridian.v1.LeaseRequest
-	48,  // 114: meridian.v1.Kv.Pipeline:input_type -> meridian.v1.PipelineRequest
-	6,   // 115: meridian.v1.Kv.Get:output_type -> meridian.v1.GetReply
-	8,   // 116: meridian.v1.Kv.BatchGet:output_type -> meridian.v1.BatchGetReply
-	14,  // 117: meridian.v1.Kv.Put:output_type -> meridian.v1.WriteReply
-	14,  // 118: meridian.v1.Kv.Delete:output_type -> meridian.v1.WriteReply
-	14,  // 119: meridian.v1.Kv.CompareAndSet:output_type -> meridian.v1.WriteReply
-	14,  // 120: meridian.v1.Kv.Increment:output_type -> meridian.v1.WriteReply
-	18,  // 121: meridian.v1.Kv.Write:output_type -> meridian.v1.BatchReply
-	24,  // 122: meridian.v1.Kv.Transact:output_type -> meridian.v1.TransactReply
-	26,  // 123: meridian.v1.Kv.DeleteRange:output_type -> meridian.v1.DeleteRangeReply
-	29,  // 124: meridian.v1.Kv.Scan:output_type -> meridian.v1.ScanReply
-	29,  // 125: meridian.v1.Kv.ScanStream:output_type -> meridian.v1.ScanReply
-	40,  // 126: meridian.v1.Kv.Count:output_type -> meridian.v1.CountReply
-	33,  // 127: meridian.v1.Kv.WatchRows:output_type -> meridian.v1.WatchRowsReply
-	43,  // 128: meridian.v1.Kv.Snapshot:output_type -> meridian.v1.SnapshotReply
-	45,  // 129: meridian.v1.Kv.OpenSession:output_type -> meridian.v1.OpenSessionReply
-	47,  // 130: meridian.v1.Kv.Lease:output_type -> meridian.v1.LeaseReply
-	50,  // 131: meridian.v1.Kv.Pipeline:output_type -> meridian.v1.PipelineReply
-	115, // [115:132] is the sub-list for method output_type
-	98,  // [98:115] is the sub-list for method input_type
-	98,  // [98:98] is the sub-list for extension type_name
-	98,  // [98:98] is the sub-list for extension extendee
-	0,   // [0:98] is the sub-list for field type_name
+	25,  // 36: meridian.v1.KeyedItem.delete_range:type_name -> meridian.v1.DeleteRangeRequest
+	14,  // 37: meridian.v1.TransactReply.writes:type_name -> meridian.v1.WriteReply
+	15,  // 38: meridian.v1.TransactReply.info:type_name -> meridian.v1.WriteInfo
+	57,  // 39: meridian.v1.TransactReply.reads:type_name -> meridian.v1.ReadInfo
+	15,  // 40: meridian.v1.TransactReply.parts:type_name -> meridian.v1.WriteInfo
+	60,  // 41: meridian.v1.DeleteRangeRequest.range:type_name -> meridian.v1.KeyRange
+	3,   // 42: meridian.v1.DeleteRangeRequest.session:type_name -> meridian.v1.WriteSession
+	15,  // 43: meridian.v1.DeleteRangeReply.infos:type_name -> meridian.v1.WriteInfo
+	31,  // 44: meridian.v1.DeleteRangeReply.covered:type_name -> meridian.v1.Covered
+	60,  // 45: meridian.v1.ScanRequest.range:type_name -> meridian.v1.KeyRange
+	0,   // 46: meridian.v1.ScanRequest.order:type_name -> meridian.v1.Order
+	55,  // 47: meridian.v1.ScanRequest.options:type_name -> meridian.v1.ReadOptions
+	1,   // 48: meridian.v1.ScanRequest.on_partition_failure:type_name -> meridian.v1.OnPartitionFailure
+	35,  // 49: meridian.v1.ScanRequest.changes:type_name -> meridian.v1.ChangesQuery
+	2,   // 50: meridian.v1.ScanRequest.hold:type_name -> meridian.v1.HoldAction
+	56,  // 51: meridian.v1.PackedRows.rows:type_name -> meridian.v1.Row
+	56,  // 52: meridian.v1.ScanReply.rows:type_name -> meridian.v1.Row
+	57,  // 53: meridian.v1.ScanReply.reads:type_name -> meridian.v1.ReadInfo
+	30,  // 54: meridian.v1.ScanReply.missing:type_name -> meridian.v1.MissingRange
+	31,  // 55: meridian.v1.ScanReply.covered:type_name -> meridian.v1.Covered
+	22,  // 56: meridian.v1.ScanReply.checks:type_name -> meridian.v1.RangeCheck
+	38,  // 57: meridian.v1.ScanReply.changes:type_name -> meridian.v1.Changes
+	31,  // 58: meridian.v1.ScanReply.listed:type_name -> meridian.v1.Covered
+	60,  // 59: meridian.v1.MissingRange.range:type_name -> meridian.v1.KeyRange
+	59,  // 60: meridian.v1.MissingRange.error:type_name -> meridian.v1.Error
+	60,  // 61: meridian.v1.Covered.range:type_name -> meridian.v1.KeyRange
+	53,  // 62: meridian.v1.Covered.tokens:type_name -> meridian.v1.Tokens
+	60,  // 63: meridian.v1.WatchRowsRequest.range:type_name -> meridian.v1.KeyRange
+	34,  // 64: meridian.v1.WatchRowsReply.changes:type_name -> meridian.v1.RowChange
+	56,  // 65: meridian.v1.RowChange.previous:type_name -> meridian.v1.Row
+	37,  // 66: meridian.v1.ChangesQuery.after:type_name -> meridian.v1.ChangesPosition
+	36,  // 67: meridian.v1.ChangesQuery.hold:type_name -> meridian.v1.ScanHold
+	34,  // 68: meridian.v1.Changes.changes:type_name -> meridian.v1.RowChange
+	37,  // 69: meridian.v1.Changes.position:type_name -> meridian.v1.ChangesPosition
+	60,  // 70: meridian.v1.CountRequest.range:type_name -> meridian.v1.KeyRange
+	55,  // 71: meridian.v1.CountRequest.options:type_name -> meridian.v1.ReadOptions
+	57,  // 72: meridian.v1.CountReply.reads:type_name -> meridian.v1.ReadInfo
+	31,  // 73: meridian.v1.CountReply.covered:type_name -> meridian.v1.Covered
+	42,  // 74: meridian.v1.SnapshotRequest.left_out:type_name -> meridian.v1.LeftOut
+	51,  // 75: meridian.v1.PipelineRequest.requests:type_name -> meridian.v1.Request
+	49,  // 76: meridian.v1.PipelineRequest.traces:type_name -> meridian.v1.RequestTrace
+	54,  // 77: meridian.v1.PipelineReply.replies:type_name -> meridian.v1.Reply
+	52,  // 78: meridian.v1.Request.route:type_name -> meridian.v1.Route
+	5,   // 79: meridian.v1.Request.get:type_name -> meridian.v1.GetRequest
+	7,   // 80: meridian.v1.Request.batch_get:type_name -> meridian.v1.BatchGetRequest
+	10,  // 81: meridian.v1.Request.put:type_name -> meridian.v1.PutRequest
+	11,  // 82: meridian.v1.Request.delete:type_name -> meridian.v1.DeleteRequest
+	12,  // 83: meridian.v1.Request.compare_and_set:type_name -> meridian.v1.CompareAndSetRequest
+	13,  // 84: meridian.v1.Request.increment:type_name -> meridian.v1.IncrementRequest
+	17,  // 85: meridian.v1.Request.write:type_name -> meridian.v1.BatchRequest
+	25,  // 86: meridian.v1.Request.delete_range:type_name -> meridian.v1.DeleteRangeRequest
+	27,  // 87: meridian.v1.Request.scan:type_name -> meridian.v1.ScanRequest
+	39,  // 88: meridian.v1.Request.count:type_name -> meridian.v1.CountRequest
+	44,  // 89: meridian.v1.Request.open_session:type_name -> meridian.v1.OpenSessionRequest
+	53,  // 90: meridian.v1.Route.tokens:type_name -> meridian.v1.Tokens
+	59,  // 91: meridian.v1.Reply.error:type_name -> meridian.v1.Error
+	6,   // 92: meridian.v1.Reply.get:type_name -> meridian.v1.GetReply
+	8,   // 93: meridian.v1.Reply.batch_get:type_name -> meridian.v1.BatchGetReply
+	14,  // 94: meridian.v1.Reply.write:type_name -> meridian.v1.WriteReply
+	18,  // 95: meridian.v1.Reply.batch:type_name -> meridian.v1.BatchReply
+	26,  // 96: meridian.v1.Reply.delete_range:type_name -> meridian.v1.DeleteRangeReply
+	29,  // 97: meridian.v1.Reply.scan:type_name -> meridian.v1.ScanReply
+	40,  // 98: meridian.v1.Reply.count:type_name -> meridian.v1.CountReply
+	45,  // 99: meridian.v1.Reply.open_session:type_name -> meridian.v1.OpenSessionReply
+	5,   // 100: meridian.v1.Kv.Get:input_type -> meridian.v1.GetRequest
+	7,   // 101: meridian.v1.Kv.BatchGet:input_type -> meridian.v1.BatchGetRequest
+	10,  // 102: meridian.v1.Kv.Put:input_type -> meridian.v1.PutRequest
+	11,  // 103: meridian.v1.Kv.Delete:input_type -> meridian.v1.DeleteRequest
+	12,  // 104: meridian.v1.Kv.CompareAndSet:input_type -> meridian.v1.CompareAndSetRequest
+	13,  // 105: meridian.v1.Kv.Increment:input_type -> meridian.v1.IncrementRequest
+	17,  // 106: meridian.v1.Kv.Write:input_type -> meridian.v1.BatchRequest
+	20,  // 107: meridian.v1.Kv.Transact:input_type -> meridian.v1.TransactRequest
+	25,  // 108: meridian.v1.Kv.DeleteRange:input_type -> meridian.v1.DeleteRangeRequest
+	27,  // 109: meridian.v1.Kv.Scan:input_type -> meridian.v1.ScanRequest
+	27,  // 110: meridian.v1.Kv.ScanStream:input_type -> meridian.v1.ScanRequest
+	39,  // 111: meridian.v1.Kv.Count:input_type -> meridian.v1.CountRequest
+	32,  // 112: meridian.v1.Kv.WatchRows:input_type -> meridian.v1.WatchRowsRequest
+	41,  // 113: meridian.v1.Kv.Snapshot:input_type -> meridian.v1.SnapshotRequest
+	44,  // 114: meridian.v1.Kv.OpenSession:input_type -> meridian.v1.OpenSessionRequest
+	46,  // 115: meridian.v1.Kv.Lease:input_type -> meridian.v1.LeaseRequest
+	48,  // 116: meridian.v1.Kv.Pipeline:input_type -> meridian.v1.PipelineRequest
+	6,   // 117: meridian.v1.Kv.Get:output_type -> meridian.v1.GetReply
+	8,   // 118: meridian.v1.Kv.BatchGet:output_type -> meridian.v1.BatchGetReply
+	14,  // 119: meridian.v1.Kv.Put:output_type -> meridian.v1.WriteReply
+	14,  // 120: meridian.v1.Kv.Delete:output_type -> meridian.v1.WriteReply
+	14,  // 121: meridian.v1.Kv.CompareAndSet:output_type -> meridian.v1.WriteReply
+	14,  // 122: meridian.v1.Kv.Increment:output_type -> meridian.v1.WriteReply
+	18,  // 123: meridian.v1.Kv.Write:output_type -> meridian.v1.BatchReply
+	24,  // 124: meridian.v1.Kv.Transact:output_type -> meridian.v1.TransactReply
+	26,  // 125: meridian.v1.Kv.DeleteRange:output_type -> meridian.v1.DeleteRangeReply
+	29,  // 126: meridian.v1.Kv.Scan:output_type -> meridian.v1.ScanReply
+	29,  // 127: meridian.v1.Kv.ScanStream:output_type -> meridian.v1.ScanReply
+	40,  // 128: meridian.v1.Kv.Count:output_type -> meridian.v1.CountReply
+	33,  // 129: meridian.v1.Kv.WatchRows:output_type -> meridian.v1.WatchRowsReply
+	43,  // 130: meridian.v1.Kv.Snapshot:output_type -> meridian.v1.SnapshotReply
+	45,  // 131: meridian.v1.Kv.OpenSession:output_type -> meridian.v1.OpenSessionReply
+	47,  // 132: meridian.v1.Kv.Lease:output_type -> meridian.v1.LeaseReply
+	50,  // 133: meridian.v1.Kv.Pipeline:output_type -> meridian.v1.PipelineReply
+	117, // [117:134] is the sub-list for method output_type
+	100, // [100:117] is the sub-list for method input_type
+	100, // [100:100] is the sub-list for extension type_name
+	100, // [100:100] is the sub-list for extension extendee
+	0,   // [0:100] is the sub-list for field type_name
 }
 
 func init() { file_meridian_v1_kv_proto_init() }

@@ -70,7 +70,7 @@ type KvClient interface {
 	// Checks that rows are as they were read, and makes writes if they are: all of them or none. This is how a transaction
 	// ends. Until then the server knows nothing of it.
 	Transact(ctx context.Context, in *TransactRequest, opts ...grpc.CallOption) (*TransactReply, error)
-	// Deletes all rows of a range. This is atomic in each partition, but not across partitions.
+	// Deletes all rows of a range at one moment, in up to 1,000 partitions.
 	DeleteRange(ctx context.Context, in *DeleteRangeRequest, opts ...grpc.CallOption) (*DeleteRangeReply, error)
 	// Reads one page of the rows of a range, in the order of their keys.
 	Scan(ctx context.Context, in *ScanRequest, opts ...grpc.CallOption) (*ScanReply, error)
@@ -326,7 +326,7 @@ type KvServer interface {
 	// Checks that rows are as they were read, and makes writes if they are: all of them or none. This is how a transaction
 	// ends. Until then the server knows nothing of it.
 	Transact(context.Context, *TransactRequest) (*TransactReply, error)
-	// Deletes all rows of a range. This is atomic in each partition, but not across partitions.
+	// Deletes all rows of a range at one moment, in up to 1,000 partitions.
 	DeleteRange(context.Context, *DeleteRangeRequest) (*DeleteRangeReply, error)
 	// Reads one page of the rows of a range, in the order of their keys.
 	Scan(context.Context, *ScanRequest) (*ScanReply, error)

@@ -41,6 +41,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         .out_dir(&out)
         .bytes(".")
         .btree_map(".")
+        .boxed(".meridian.v1.KeyedItem.delete_range")
         .extern_path(".meridian.v1.PipelineRequest", "crate::batch::Requests")
         .extern_path(".meridian.v1.PipelineReply", "crate::batch::Replies")
         .compile_fds(descriptors)?;

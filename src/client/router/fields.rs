@@ -48,7 +48,8 @@ pub(super) fn for_each_write(result: &mut Answer, change: impl FnMut(&mut v1::Wr
             infos.for_each(change);
         }
         Answer::Transact(reply) => {
-            reply.writes.iter_mut().flat_map(|write| &mut write.info).chain(&mut reply.info).for_each(change);
+            let of_writes = reply.writes.iter_mut().flat_map(|write| &mut write.info);
+            of_writes.chain(&mut reply.info).chain(&mut reply.parts).for_each(change);
         }
         Answer::DeleteRange(reply) => reply.infos.iter_mut().for_each(change),
         _ => {}

@@ -62,7 +62,7 @@ pub(crate) use ranges::add_check;
 pub use ranges::{ReadAhead, Renewal, SCAN_RESTARTS_MAX, may_restart, new_iterator};
 pub use reach::Reach;
 pub use slow::{reminder, window::Window};
-pub use transact::positions_of_range;
+pub use transact::{positions_of_deletion, positions_of_range};
 pub use watch::{OLDEST_TOKEN_FACT, RowWatch, WatchBatch};
 
 use self::{dispatcher::REFRESH_MAX, partition_client::PartitionClient};

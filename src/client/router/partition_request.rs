@@ -119,7 +119,10 @@ impl<'a> PartitionRequest<'a> {
         deadline: Instant,
     ) -> Self {
         let (serve, patience) = (Serve::Leader, Patience::UntilDeadline);
-        let is_long = matches!(op, Op::DeleteRange(_));
+        let is_long = match op {
+            Op::Transact(transact) => meridian_proto::op::deletions_of(&transact.request).next().is_some(),
+            op => matches!(op, Op::DeleteRange(_)),
+        };
         Self { locate, op, tokens, serve, effect, patience, is_long, deadline }
     }
 }

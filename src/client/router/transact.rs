@@ -1,6 +1,6 @@
 //! Ends transactions: checks what they have read, and makes their writes.
 //!
-//! A transaction with writes goes to the partition of the first key that it writes. If all its rows lie there, it is one
+//! A transaction with writes goes to the partition of the first key that it writes, or else of its first range. If all its rows lie there, it is one
 //! log entry. Otherwise the leader of that partition coordinates it.
 //!
 //! A transaction without writes logs nothing: see `verify`.
@@ -29,8 +29,12 @@ pub(super) struct Place {
 
 impl Place {
     pub(super) fn of_key(keyspace: KeyspaceInfo, key: &Bytes) -> Self {
-        let start = position(keyspace.layout, key);
-        Self { keyspace: keyspace.id, span: Span::new(start.clone(), Some(successor(&start))) }
+        Self::at(keyspace.id, position(keyspace.layout, key))
+    }
+
+    fn at(keyspace: KeyspaceId, position: Bytes) -> Self {
+        let end = successor(&position);
+        Self { keyspace, span: Span::new(position, Some(end)) }
     }
 
     pub(super) fn of_range(keyspace: KeyspaceInfo, part: Option<&v1::Covered>) -> Result<Self, Error> {
@@ -59,6 +63,19 @@ pub fn positions_of_range(layout: Layout, part: Option<&v1::Covered>) -> Result<
         Layout::Ordered => span,
         Layout::Hashed => Span::new(position_of_token(tokens.first), tokens.last.checked_add(1).map(position_of_token)),
     })
+}
+
+/// The positions of a range that a transaction deletes. An empty range has the position of its start.
+#[must_use]
+pub fn positions_of_deletion(layout: Layout, delete: &v1::DeleteRangeRequest) -> Span {
+    if layout == Layout::Hashed {
+        return Span::new(position_of_token(0), None);
+    }
+    let in_range = delete.range.as_ref().map_or_else(Span::all, query::span_of_range);
+    match in_range.intersect(&Span::prefix(&delete.prefix)) {
+        span if span.is_empty() => Span::new(span.start.clone(), Some(successor(&span.start))),
+        span => span,
+    }
 }
 
 pub(super) enum Located {
@@ -126,32 +143,45 @@ impl<C: Caller> Router<C> {
         if request.writes.is_empty() {
             return self.verify(request, &rows, &ranges, deadline).await;
         }
+
         let mut written = BTreeSet::new();
-        let writes = request.writes.iter().map(|write| {
+        let mut first_row = None;
+        let mut first_range = None;
+        for write in &request.writes {
+            let keyspace = keyspaces[&write.keyspace];
+            if let Some(delete) = &write.delete_range {
+                query::span_of_query(keyspace.kind, delete.range.as_ref(), &delete.prefix)?;
+                let start = positions_of_deletion(keyspace.layout, delete).start;
+                first_range.get_or_insert_with(|| (&write.keyspace, Place::at(keyspace.id, start)));
+                continue;
+            }
+
             let item =
                 write.item.as_ref().ok_or_else(|| Error::field("writes", "a write of the transaction is empty"))?;
             let key = query::key_of_item(item)?;
-            if !written.insert((keyspaces[&write.keyspace].id, key)) {
+            if !written.insert((keyspace.id, key)) {
                 let message =
                     format!("{} is written twice; the keys of a transaction must be distinct", printable(key));
                 return Err(Error::field("items", message));
             }
-            of_key(&write.keyspace, key)
-        });
-        let writes = writes.collect::<Result<Vec<Place>, Error>>()?;
-        self.commit(request, &writes[0], deadline).await
+            query::check_key(keyspace.kind, key)?;
+            first_row.get_or_insert_with(|| (&write.keyspace, Place::of_key(keyspace, key)));
+        }
+
+        let (keyspace, anchor) = first_row.or(first_range).expect("it has a write");
+        let transact = op::Transact { keyspace: keyspace.clone(), request, answer_bytes_max: 0 };
+        self.commit(transact, &anchor, deadline).await
     }
 
-    /// Makes the writes of a transaction, if all that it has read is unchanged. The partition of the `first` write decides.
+    /// Makes the writes of a transaction, if all that it has read is unchanged. The partition of `anchor` decides.
     async fn commit(
         &self,
-        request: v1::TransactRequest,
-        first: &Place,
+        transact: op::Transact,
+        anchor: &Place,
         deadline: Instant,
     ) -> Result<v1::TransactReply, Error> {
-        let locate = |map: &Map, _: &Op| one_partition(map, [first].into_iter());
-        let keyspace = request.writes[0].keyspace.clone();
-        let mut op = Op::Transact(op::Transact { keyspace, request, answer_bytes_max: 0 });
+        let locate = |map: &Map, _: &Op| one_partition(map, [anchor].into_iter());
+        let mut op = Op::Transact(transact);
         match self.partitions().write(&locate, &mut op, None, deadline).await?.result {
             Answer::Transact(reply) => Ok(*reply),
             _ => Err(outcome_unknown(mismatched())),

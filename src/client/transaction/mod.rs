@@ -6,6 +6,7 @@
 //!
 //! The code never sees rows that did not exist at the same time: [`Run`] proves each read before the code gets it.
 
+mod deleted;
 mod hot_rows;
 mod pending;
 mod pinning;
@@ -38,7 +39,12 @@ use meridian_proto::{
 use pending::PendingWrite;
 use pinning::Pinning;
 use run::{Run, changed_rows, name_of_change, name_of_row, not_applied};
-use std::{collections::BTreeSet, fmt, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+    sync::Arc,
+    time::Duration,
+};
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 /// After this many runs, the client pauses before the next one.
@@ -297,7 +303,9 @@ impl Transaction {
     /// The rows that the run has neither read nor written.
     fn unknown_of(&self, places: &[Place]) -> BTreeSet<Place> {
         let state = self.run.state.lock();
-        let is_known = |place: &Place| state.rows.contains_key(place) || state.writes.contains_key(place);
+        let is_known = |place: &Place| {
+            state.rows.contains_key(place) || state.writes.contains_key(place) || state.deleted.has(place)
+        };
         places.iter().filter(|place| !is_known(place)).cloned().collect()
     }
 
@@ -305,6 +313,10 @@ impl Transaction {
         let written = self.run.state.lock().writes.get(&place).map(|write| write.row(&place.1));
         if let Some(written) = written {
             return self.or_refuse(written);
+        }
+
+        if self.run.state.lock().deleted.has(&place) {
+            return Ok(None);
         }
 
         let known = self.run.state.lock().rows.get(&place).cloned();
@@ -415,15 +427,22 @@ impl Transaction {
         // Each deletion can hide one row. So `limit` stored rows remain before any key that the scan has not reached.
         let deleted = written.iter().filter(|(_, row)| row.is_none()).count();
         let wanted = limit.saturating_add(deleted);
-        let wanted = (wanted < usize::MAX).then_some(wanted as u64);
-        let scan = v1::ScanRequest {
-            keyspace: name,
-            range: Some(range),
-            limit: wanted,
-            order: order.into(),
-            ..Default::default()
-        };
-        let mut rows = self.run.read_range(scan).await?;
+        let mut pieces = self.run.state.lock().deleted.rest_of(&name, range);
+        if order == Order::Descending {
+            pieces.reverse();
+        }
+
+        let mut rows = BTreeMap::new();
+        for piece in pieces {
+            let limit = (wanted < usize::MAX).then(|| wanted.saturating_sub(rows.len()) as u64);
+            if limit == Some(0) {
+                break;
+            }
+            let keyspace = name.clone();
+            let scan =
+                v1::ScanRequest { keyspace, range: Some(piece), limit, order: order.into(), ..Default::default() };
+            rows.append(&mut self.run.read_range(scan).await?);
+        }
 
         for (key, row) in written {
             match row {
@@ -496,6 +515,28 @@ impl Transaction {
         self.write(keyspace, key.into_key(), PendingWrite::Delete);
     }
 
+    /// Deletes all rows of a range when the transaction ends, however many they are, and drops its earlier writes to them.
+    ///
+    /// It reads nothing, so a row that another client adds meanwhile causes no conflict, and is deleted too. As in
+    /// [`Keyspace::delete_range`], an empty prefix is an error.
+    pub fn delete_range<K: KeyType>(&self, keyspace: &Keyspace<K>, range: impl IntoRange<K>) {
+        if self.check_cluster("keyspace", keyspace).is_err() {
+            return;
+        }
+        let name = keyspace.name();
+        let mut state = self.run.state.lock();
+        if state.has_ended {
+            tracing::error!(keyspace = name, "a write after the end of its transaction is dropped");
+            return;
+        }
+
+        let range = range.into_range();
+        let span = span_of_range(&range);
+        state.writes.retain(|(keyspace, key), _| *keyspace != name || !span.contains(key));
+        state.pinning.has_written = true;
+        state.deleted.add(name, range);
+    }
+
     /// Lets the transaction end only if the lock is still held. Otherwise nothing is written, and the error is
     /// `REQUIREMENT_FAILED`. So a program that has lost the lock without knowing it changes nothing.
     ///
@@ -563,6 +604,7 @@ impl Transaction {
     pub fn discard_writes(&self) {
         let mut state = self.run.state.lock();
         state.writes.clear();
+        state.deleted.take_items();
         state.anchor = None;
         state.hot.rewritten.clear();
     }
@@ -609,13 +651,15 @@ impl Transaction {
                 state.hot.rewritten.iter().filter(|place| state.writes.contains_key(*place)).cloned().collect();
             let required = std::mem::take(&mut state.required);
             let mut writes = std::mem::take(&mut state.writes);
+            let deletions = state.deleted.take_items();
             // The code has seen only proved reads.
-            if writes.is_empty() && required.is_empty() {
+            if writes.is_empty() && deletions.is_empty() && required.is_empty() {
                 return Ok(Ok(()));
             }
             let mut request = state.reads.to_request();
             let anchor = state.anchor.take().and_then(|(_, place)| writes.remove_entry(&place));
             request.writes = anchor.into_iter().chain(writes).map(|(place, write)| write.into_item(place)).collect();
+            request.writes.extend(deletions);
             let count = required.len();
             request.checks.splice(0..0, required);
             (request, count, state.session.clone(), written)

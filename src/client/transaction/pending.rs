@@ -76,7 +76,7 @@ impl PendingWrite {
                 batch_item::Op::Increment(v1::IncrementRequest { key, delta, ttl_ms, ..Default::default() })
             }
         };
-        v1::KeyedItem { keyspace, item: Some(v1::BatchItem { op: Some(op) }) }
+        v1::KeyedItem { keyspace, item: Some(v1::BatchItem { op: Some(op) }), delete_range: None }
     }
 }
 

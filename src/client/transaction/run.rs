@@ -7,6 +7,7 @@
 //! one step at a time, and each read that waits for the step polls it.
 
 use super::{
+    deleted::DeletedRanges,
     hot_rows::{HotRows, Place},
     pending::{PendingWrite, Rank},
     pinning::Pinning,
@@ -53,6 +54,7 @@ pub(super) struct State {
     /// The rows that were read by key. A row is read once.
     pub(super) rows: BTreeMap<Place, ReadRow>,
     pub(super) writes: BTreeMap<Place, PendingWrite>,
+    pub(super) deleted: DeletedRanges,
     /// The write that leads the commit.
     pub(super) anchor: Option<(Rank, Place)>,
     /// Conditions of the caller. If one does not hold, running again does not help.

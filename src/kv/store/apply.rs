@@ -13,11 +13,11 @@
 //! All this is decided when the entry is applied, and not when it is proposed. All replicas apply the same entries in
 //! the same order, so they come to the same state and the same replies.
 
-use super::Store;
+use super::{Store, deletions::remove_part};
 use crate::codec::copy_span;
 use crate::command::{Entry, Op, Transaction, Write};
 use crate::condition::Condition;
-use crate::item::{Action, Item, Lifetime};
+use crate::item::{Action, Item, Lifetime, RowRange};
 use crate::reply::{Answer, Committed, Effect, ItemResult, RangeDeletion, Refusal, Reply};
 use crate::state::State;
 use crate::table::{Expiry, PREFETCH_ROWS_MAX, RowRef};
@@ -42,6 +42,8 @@ pub(super) enum Edit<'a> {
     Increment(i64, Expiry),
     /// The row keeps its value and this version.
     Touch(Version, Expiry),
+    /// The range has this many rows.
+    DeleteRange(u64),
 }
 
 /// What several items will do together.
@@ -101,6 +103,7 @@ impl Store {
         assert!(index > applied, "entry {index} after {applied} was applied: entries are applied once");
         self.state.applied = index;
         self.released = None;
+        self.released_ranges.clear();
         drop(self.take_garbage());
     }
 
@@ -139,8 +142,8 @@ impl Store {
     fn check_owned(&self, write: &Write) -> Result<(), Refusal> {
         let bounds = &self.state.bounds;
         match &write.op {
-            Op::Single(item) => bounds.check(&item.key)?,
-            Op::Batch(items) => items.iter().try_for_each(|item| bounds.check(&item.key))?,
+            Op::Single(item) => bounds.check_item(item)?,
+            Op::Batch(items) => items.iter().try_for_each(|item| bounds.check_item(item))?,
             Op::DeleteRange { span, tokens, .. } => {
                 let owned = bounds.part(span, *tokens, false)?.tokens;
                 // A part must begin where the request says: its repetition is recognized by that.
@@ -150,7 +153,7 @@ impl Store {
                 }
             }
             Op::Transaction(transaction) => {
-                transaction.items.iter().try_for_each(|item| bounds.check(&item.key))?;
+                transaction.items.iter().try_for_each(|item| bounds.check_item(item))?;
                 transaction.checks.check_owned(bounds)?;
             }
             Op::Step(step) => bounds.check_position(&step.position)?,
@@ -189,7 +192,7 @@ impl Store {
                 Ok(Effect::Done)
             }
             Op::Single(item) => {
-                let result = match self.decide(item)? {
+                let result = match self.decide(item, false)? {
                     Some(edit @ Edit::Touch(version, _)) => self.execute_edit(item, edit, version),
                     Some(edit) => {
                         let version = self.next_version();
@@ -257,7 +260,7 @@ impl Store {
     /// Decides what all items will do.
     pub(super) fn decide_all<'a>(&self, items: &'a [Item]) -> Result<Decision<'a>, Refusal> {
         // Each item is decided on the rows as they are now, so two items must not have the same row.
-        let mut keys: Vec<&Bytes> = items.iter().map(|item| &item.key).collect();
+        let mut keys: Vec<&Bytes> = items.iter().filter_map(Item::row_key).collect();
         keys.sort_unstable();
         if let Some(pair) = keys.windows(2).find(|pair| pair[0] == pair[1]) {
             return Err(Refusal::KeyRepeated { key: Bytes::copy_from_slice(pair[0]) });
@@ -266,8 +269,10 @@ impl Store {
         // This goes on after a refusal, because the answer names all conditions that do not hold.
         let mut edits = Ok(Vec::with_capacity(items.len()));
         let mut unmet = Vec::new();
+        let ranges: Vec<&RowRange> = items.iter().filter_map(Item::range).collect();
         for (at, item) in (0..).zip(items) {
-            match (self.decide(item), &mut edits) {
+            let is_deleted = ranges.iter().any(|range| range.contains(&item.key));
+            match (self.decide(item, is_deleted), &mut edits) {
                 (Ok(None), _) => unmet.push(at),
                 (Ok(Some(edit)), Ok(edits)) => edits.push(edit),
                 (Err(refusal), Ok(_)) => edits = Err(refusal),
@@ -278,23 +283,32 @@ impl Store {
     }
 
     fn execute_edits(&mut self, items: &[Item], edits: Vec<Edit<'_>>, version: Version) -> Vec<ItemResult> {
+        let ranges: Vec<&RowRange> = items.iter().filter_map(Item::range).collect();
+        if !ranges.is_empty() {
+            let written = items.iter().filter_map(Item::row_key).map(AsRef::as_ref).collect();
+            self.delete_ranges(ranges, &written, version);
+        }
         items.iter().zip(edits).map(|(item, edit)| self.execute_edit(item, edit, version)).collect()
     }
 
     /// Checks the condition of an item. Returns what the item will do to its row; `None` if the condition does not
-    /// hold.
-    pub(super) fn decide<'a>(&self, item: &'a Item) -> Result<Option<Edit<'a>>, Refusal> {
+    /// hold. `is_deleted`: the row lies in a range that is deleted first. The condition still sees it.
+    pub(super) fn decide<'a>(&self, item: &'a Item, is_deleted: bool) -> Result<Option<Edit<'a>>, Refusal> {
         // Finding the row is most of the cost of a plain write, and storing it finds it again. So a write that does not
         // depend on the row skips this.
         let needs_row = item.condition != Condition::Any
             || !matches!(
                 item.action,
-                Action::Put { .. } | Action::PutFor { .. } | Action::Delete { must_exist: false }
+                Action::Put { .. }
+                    | Action::PutFor { .. }
+                    | Action::Delete { must_exist: false }
+                    | Action::DeleteRange(_)
             );
         let row = if needs_row { self.state.table.get(&item.key) } else { None };
         if !item.condition.holds(row.as_ref()) {
             return Ok(None);
         }
+        let row = row.filter(|_| !is_deleted);
 
         let expiry = |lifetime: &Lifetime| Expiry {
             at_ms: self.entry_ms.saturating_add(lifetime.ms.max(1)),
@@ -311,6 +325,7 @@ impl Store {
             },
             Action::Delete { must_exist: true } if row.is_none() => return Err(Refusal::NotFound { key: key() }),
             Action::Delete { .. } => Edit::Delete,
+            Action::DeleteRange(range) => Edit::DeleteRange(self.rows_in_range(range)),
             Action::Increment { delta } | Action::IncrementFor { delta, .. } => {
                 let number = match row {
                     None => 0,
@@ -325,7 +340,7 @@ impl Store {
     }
 
     pub(super) fn execute_edit(&mut self, item: &Item, edit: Edit<'_>, version: Version) -> ItemResult {
-        invariant!(self.state.bounds.check(&item.key).is_ok(), "a partition writes only keys that it owns");
+        invariant!(self.state.bounds.check_item(item).is_ok(), "a partition writes only keys that it owns");
         invariant!(self.lock_against_item(item).is_none(), "a locked row is not written");
 
         let table = &mut self.state.table;
@@ -336,6 +351,8 @@ impl Store {
             Edit::Increment(number, expiry) => {
                 (table.put(&item.key, number.to_string().as_bytes(), version, expiry), Some(number))
             }
+            // `execute_edits` has removed its rows.
+            Edit::DeleteRange(rows) => (rows > 0, Some(rows.cast_signed())),
             Edit::Touch(version, expiry) => {
                 table.touch(&item.key, expiry);
                 return ItemResult { applied: true, version, existed: true, previous, number: None };
@@ -346,7 +363,7 @@ impl Store {
 
     /// The result of an item that changes nothing because a condition does not hold.
     pub(super) fn not_applied(&self, item: &Item) -> ItemResult {
-        let row = self.state.table.get(&item.key);
+        let row = item.row_key().and_then(|key| self.state.table.get(key));
         ItemResult {
             applied: false,
             version: row.map_or(0, |row| row.version),
@@ -365,12 +382,7 @@ impl Store {
         // Without a version of its own, it still happens after everything that was read until now.
         let version = if takes_version { self.next_version() } else { self.state.last_version + 1 };
 
-        let table = &mut self.state.table;
-        let count = match part.filter {
-            _ if part.span.is_empty() => 0,
-            None => table.remove_all(&part.span, version),
-            Some(_) => table.remove_some(&part.span, |key| part.contains(key), version),
-        };
+        let count = remove_part(&mut self.state.table, &part, version);
 
         // Copied, because sessions remember answers: a slice would keep the whole log entry in memory.
         let covered = copy_span(&part.span);

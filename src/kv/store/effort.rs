@@ -28,12 +28,13 @@ impl Store {
             if rows > most {
                 break;
             }
+            rows += write.op.deleted_ranges().map(|range| self.rows_in(&range.span)).sum::<u64>();
             rows += match &write.op {
                 Op::DeleteRange { span, .. } => self.rows_in(span),
                 Op::Transaction(transaction) => self.rows_to_check(&transaction.checks),
                 Op::Step(step) => match &step.phase {
                     Phase::Prepare(prepare) => self.rows_to_check(&prepare.checks),
-                    _ => 0,
+                    _ => self.state.records.deleted_by(step.id).map(|range| self.rows_in(&range.span)).sum(),
                 },
                 Op::Hold { .. } | Op::Release { .. } if entry.quota.is_some() => 0,
                 // A change of the holds can make the whole history needless.

@@ -7,6 +7,7 @@ use super::Store;
 use crate::{
     checks::Checks,
     command::{Entry, Op},
+    item::Item,
     lock::{Keys, Lock},
 };
 use bytes::Bytes;
@@ -42,14 +43,20 @@ impl KeySet {
         !span.is_empty() && (has_row() || self.ranges.iter().any(|range| range.overlaps(span)))
     }
 
+    /// Whether one of these items writes one of the keys.
+    #[must_use]
+    pub fn is_written_by_any(&self, items: &[Item]) -> bool {
+        items
+            .iter()
+            .any(|item| item.range().map_or_else(|| self.contains(&item.key), |range| self.overlaps(&range.span)))
+    }
+
     /// Whether this operation writes one of the keys, or prepares a transaction that does.
     #[must_use]
     pub fn is_written_by(&self, op: &Op) -> bool {
         match op {
             // The other steps write only the rows that their `Prepare` has locked.
-            Op::Single(_) | Op::Batch(_) | Op::Transaction(_) | Op::Step(_) => {
-                op.items().iter().any(|item| self.contains(&item.key))
-            }
+            Op::Single(_) | Op::Batch(_) | Op::Transaction(_) | Op::Step(_) => self.is_written_by_any(op.items()),
             Op::DeleteRange { span, .. } => self.overlaps(span),
             // The end of a lease deletes rows that the command does not name.
             Op::Etcd(_) => true,

@@ -81,7 +81,7 @@ impl Store {
     #[must_use]
     pub fn lock_against_step(&self, step: &Step) -> Option<Lock> {
         let Phase::Prepare(prepare) = &step.phase else { return None };
-        let locked = prepare.items.iter().find_map(|item| self.state.records.holder(Keys::One(&item.key)));
+        let locked = prepare.items.iter().find_map(|item| self.state.records.holder(item.keys()));
         locked.or_else(|| self.writer_of_checks(&prepare.checks, Version::MAX))
     }
 
@@ -89,7 +89,7 @@ impl Store {
         match item.action {
             // Value and version stay, so readers do not notice. A lock is renewed while transactions require it.
             Action::Touch { .. } => self.writer(Keys::One(&item.key), Version::MAX),
-            _ => self.state.records.holder(Keys::One(&item.key)),
+            _ => self.state.records.holder(item.keys()),
         }
     }
 
@@ -123,6 +123,12 @@ impl Store {
         Some(self.released.as_ref()?.iter().map(|(at, key)| (*at, &**key)))
     }
 
+    /// As [`Self::released`], for deleted ranges.
+    #[must_use]
+    pub fn released_ranges(&self) -> &[(Version, Span)] {
+        &self.released_ranges
+    }
+
     /// Whether the outcome of a transaction was applied here, and no lock of it is left at these positions.
     #[must_use]
     pub fn has_ended(&self, id: TransactionId, positions: &Span, commit: Option<Version>) -> bool {
@@ -142,8 +148,8 @@ impl Store {
     pub fn open_transactions(&self) -> impl Iterator<Item = OpenTransaction<'_>> {
         self.state.records.all().iter().map(|((id, _), record)| {
             let written = record.writes.first().map(|(key, _)| key);
-            let key =
-                written.or_else(|| record.reads.first()).or_else(|| record.ranges.first().map(|range| &range.start));
+            let range = record.deleted.iter().map(|range| &range.span).chain(&record.ranges).next();
+            let key = written.or_else(|| record.reads.first()).or_else(|| range.map(|range| &range.start));
             OpenTransaction { id: *id, anchor: &record.anchor, at: record.at, locks: record.locks(), key }
         })
     }

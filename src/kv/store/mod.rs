@@ -5,6 +5,7 @@
 //! | `apply` | applies a batch of writes |
 //! | `effort` | estimates how long that takes |
 //! | `steps` | applies the steps of transactions over several partitions |
+//! | `deletions` | deletes the ranges of a transaction |
 //! | `locks` | says which rows these transactions lock |
 //! | `key_set` | says whether an entry can change the rows of a read |
 //! | `expiry` | removes rows whose time to live has ended, and tells leaders which rows are due |
@@ -21,6 +22,7 @@
 mod apply;
 mod audit;
 mod changes;
+mod deletions;
 mod effort;
 mod etcd;
 mod expiry;
@@ -89,6 +91,8 @@ pub struct Store {
     last_ticketless_revision: i64,
     /// The locks that the last entry has ended. `None`: no record has ended.
     released: Option<Vec<(Version, Bytes)>>,
+    /// The same for deleted ranges.
+    released_ranges: Vec<(Version, Span)>,
 }
 
 impl From<State> for Store {
@@ -104,6 +108,7 @@ impl From<State> for Store {
             last_long_revision: 0,
             last_ticketless_revision,
             released: None,
+            released_ranges: Vec::new(),
         }
     }
 }

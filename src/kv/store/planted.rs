@@ -29,7 +29,7 @@ impl Store {
     fn spoil(&mut self, op: &Op, reply: &mut Reply) {
         match op {
             Op::Single(item) if reply.replayed && planted(Bug::RetryJudgedAgain) => {
-                if matches!(self.decide(item), Ok(None)) {
+                if matches!(self.decide(item, false), Ok(None)) {
                     reply.answer = Ok(Effect::Single(self.not_applied(item)));
                 }
             }
@@ -46,7 +46,7 @@ impl Store {
     /// Executes the items before the first one that cannot be applied.
     fn execute_first(&mut self, items: &[Item]) {
         for item in items {
-            let Ok(Some(edit)) = self.decide(item) else { return };
+            let Ok(Some(edit)) = self.decide(item, false) else { return };
             let version = self.next_version();
             self.execute_edit(item, edit, version);
         }

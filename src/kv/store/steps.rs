@@ -104,7 +104,7 @@ impl Store {
 
     fn prepare(&mut self, step: &Step, prepare: &Prepare) -> Result<Vote, Refusal> {
         let Prepare { part, acknowledged_below, anchor, checks, items, outline, others } = prepare;
-        items.iter().try_for_each(|item| self.state.bounds.check(&item.key))?;
+        items.iter().try_for_each(|item| self.state.bounds.check_item(item))?;
         checks.check_owned(&self.state.bounds)?;
         if !self.use_sequence(&step.id.of_part(*part, *acknowledged_below)) && !planted(Bug::LatePrepareAccepted) {
             return Ok(self.over());
@@ -118,7 +118,11 @@ impl Store {
         if anchor.map_version < self.fence() {
             return Ok(self.over());
         }
-        if let Some(lock) = self.lock_against_step(step) {
+        // Two attempts at one write must not be open together. Their locks ensure that, unless the anchor is an empty range.
+        let caller = outline.as_ref().and_then(|outline| outline.caller.as_ref());
+        let begins_with_range = items.first().is_some_and(|item| item.range().is_some());
+        let other_attempt = || self.lock_of_caller(caller.filter(|_| begins_with_range)?);
+        if let Some(lock) = self.lock_against_step(step).or_else(other_attempt) {
             return Ok(Vote::Locked(lock));
         }
         if self.state.records.is_full() {
@@ -137,7 +141,7 @@ impl Store {
         };
         let previews: Vec<Preview> =
             items.iter().zip(&edits).map(|(item, edit)| self.preview(item, Some(edit))).collect();
-        let write = |(item, edit): (&Item, Edit<'_>)| (Bytes::copy_from_slice(&item.key), new_row(edit));
+        let write = |(item, edit): (&Item, Edit<'_>)| Some((Bytes::copy_from_slice(&item.key), new_row(edit)?));
         let at = self.next_version();
         let record = Record {
             anchor: anchor.clone(),
@@ -146,7 +150,8 @@ impl Store {
             previews: previews.clone(),
             reads: checks.rows.iter().map(|row| Bytes::copy_from_slice(&row.key)).collect(),
             ranges: checks.ranges.iter().map(|range| copy_span(&range.span)).collect(),
-            writes: items.iter().zip(edits).map(write).collect(),
+            writes: items.iter().zip(edits).filter_map(write).collect(),
+            deleted: items.iter().filter_map(|item| self.state.bounds.own_part(item.range()?)).collect(),
         };
         invariant!(
             record.writes.iter().all(|(key, _)| self.state.records.holder(Keys::One(key)).is_none()),
@@ -174,8 +179,13 @@ impl Store {
     }
 
     fn preview(&self, item: &Item, edit: Option<&Edit<'_>>) -> Preview {
-        let number = if let Some(Edit::Increment(number, _)) = edit { Some(*number) } else { None };
-        let found = ItemResult { number, ..self.not_applied(item) };
+        let found = match edit {
+            Some(Edit::Increment(number, _)) => ItemResult { number: Some(*number), ..self.not_applied(item) },
+            Some(Edit::DeleteRange(rows)) => {
+                ItemResult { existed: *rows > 0, number: Some(rows.cast_signed()), ..self.not_applied(item) }
+            }
+            _ => self.not_applied(item),
+        };
         Preview { found, keeps_version: matches!(edit, Some(Edit::Touch(..))) }
     }
 
@@ -221,17 +231,25 @@ impl Store {
             other.committed.is_none()
                 && other.outline.caller.as_ref().is_some_and(|other| write(other) == write(caller))
         })?;
-        let (key, _) = records.all().get(&(*id, 0))?.writes.first()?;
-        records.writer(Keys::One(key), Version::MAX)
+        let record = records.all().get(&(*id, 0))?;
+        let key = record.writes.first().map_or(&record.head, |(key, _)| key);
+        Some(crate::Lock { holder: *id, key: key.clone(), wanted: Keys::One(key).to_span() })
     }
 
     /// Ends the records of a transaction. If it is committed, their new values become rows.
     pub(super) fn finish(&mut self, id: TransactionId, commit: Option<Version>) {
-        let State { records, table, last_version, .. } = &mut self.state;
         let commit = commit.map(|version| version.min(CLOSE_MAX));
-        for record in records.remove(id) {
+        for record in self.state.records.remove(id) {
             invariant!(commit.is_none_or(|version| version >= record.at), "a commit is not older than its parts");
-            *last_version = (*last_version).max(commit.unwrap_or(0));
+            self.state.last_version = self.state.last_version.max(commit.unwrap_or(0));
+
+            if let Some(version) = commit.filter(|_| !record.deleted.is_empty()) {
+                let written = record.writes.iter().map(|(key, _)| &**key).collect();
+                self.delete_ranges(record.deleted.iter().collect(), &written, version);
+            }
+            self.released_ranges.extend(record.deleted.into_iter().map(|range| (record.at, range.span)));
+
+            let table = &mut self.state.table;
             let released = self.released.get_or_insert_default();
             for (key, row) in record.writes {
                 match (commit, row) {
@@ -246,11 +264,13 @@ impl Store {
     }
 }
 
-fn new_row(edit: Edit<'_>) -> NewRow {
-    match edit {
+/// `None` for a range.
+fn new_row(edit: Edit<'_>) -> Option<NewRow> {
+    Some(match edit {
         Edit::Put(value, expiry) => NewRow::Put(Bytes::copy_from_slice(value), expiry),
         Edit::Delete => NewRow::Delete,
         Edit::Increment(number, expiry) => NewRow::Put(number.to_string().into(), expiry),
         Edit::Touch(_, expiry) => NewRow::Touch(expiry),
-    }
+        Edit::DeleteRange(_) => return None,
+    })
 }

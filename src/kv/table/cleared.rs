@@ -3,7 +3,7 @@
 //! A [`ClearedRange`] stands for one change of each of its rows. If it does not fit into the history, only its keys and its version
 //! stay, as a *gap*. Readers of other keys then lose nothing.
 //!
-//! Invariant: the versions of the ranges ascend.
+//! Invariant: the ranges ascend by version, and those of one version by their keys, which do not overlap.
 
 use super::{
     changes::ENTRY_BYTES,
@@ -106,14 +106,17 @@ impl ClearedRanges {
         self.ranges.iter().map(|range| range.rows.sums().rows).sum()
     }
 
-    /// Adds the newest range. If there are too many, it takes the smallest one out.
+    /// Adds a range. If there are too many, it takes the smallest one out.
     pub(super) fn push(&mut self, range: ClearedRange) -> Option<ClearedRange> {
-        invariant!(self.ranges.last().is_none_or(|last| last.version < range.version), "deletions come in order");
-        self.ranges.push(range);
+        let is_beside = |other: &ClearedRange| other.version != range.version || !other.keys.overlaps(&range.keys);
+        invariant!(self.ranges.iter().all(is_beside), "a key has one change at each version");
+        // A transaction over several partitions can commit below the last version.
+        let is_before = |other: &ClearedRange| (other.version, &other.keys.start) < (range.version, &range.keys.start);
+        self.ranges.insert(self.ranges.partition_point(is_before), range);
 
-        let smallest = self.ranges.iter().min_by_key(|range| range.bytes())?.version;
+        let smallest = self.ranges.iter().map(ClearedRange::bytes).min()?;
         let is_full = self.ranges.len() > RANGES_MAX;
-        self.take_first(|range| is_full && range.version == smallest)
+        self.take_first(|range| is_full && range.bytes() == smallest)
     }
 
     /// Takes the oldest of the ranges that match out.

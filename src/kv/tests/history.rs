@@ -109,7 +109,10 @@ fn restarted(store: &mut Store) -> Store {
 }
 
 fn a_write() -> impl Strategy<Value = Write> {
-    any_op().prop_map(|op| Write { session: None, op })
+    let range = any_span().prop_map(|span| Item::delete_range(RowRange { span, tokens: None }));
+    let with_ranges = prop::collection::vec(prop_oneof![any_item(), range], 1..5)
+        .prop_map(|items| Op::Transaction(Box::new(Transaction { fingerprint: 7, checks: Checks::default(), items })));
+    prop_oneof![6 => any_op(), 1 => with_ranges].prop_map(|op| Write { session: None, op })
 }
 
 proptest! {

@@ -119,6 +119,7 @@ impl Model {
                 }
                 Action::Touch { lifetime } => before.clone().map(|row| Row { expiry: expiry(lifetime), ..row }),
                 Action::Delete { .. } => None,
+                Action::DeleteRange(_) => unreachable!("only transactions have ranges"),
                 Action::IncrementFor { lifetime, .. }
                     if before.as_ref().is_none_or(|row| row.expiry == Expiry::NEVER) =>
                 {

@@ -4,18 +4,26 @@
 //! Coordinators, their successors and participants act in random order.
 //! Their steps are late, lost and repeated, and partitions are split and merged meanwhile. In the end the write must be
 //! applied once or not at all, as the client was told, and no lock may be left.
+//!
+//! The write raises four counters, or deletes a range into which other clients put rows all the time.
 
 use super::*;
 use meridian_base::{
-    key::{KeyspaceId, PartitionId, SEED_INDEX, Version},
+    key::{KeyspaceId, PartitionId, SEED_INDEX, Version, position},
     plant::{self, Bug, planted},
 };
 use std::collections::BTreeMap;
 
 const KEYS: [&str; 4] = ["c", "a", "e", "g"];
 const SPLITS: [&str; 3] = ["b", "d", "f"];
+/// Number of rows that other clients have put before a deletion begins.
+const FIRST_ROWS: usize = 16;
 /// Number of random runs.
 const RUNS: u64 = 3_000;
+
+fn deleted() -> Span {
+    span("a", Some("h"))
+}
 
 /// Who waits for the vote on a step.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -42,8 +50,21 @@ struct Attempt {
     cancelled: Vec<Option<Vote>>,
 }
 
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Workload {
+    Increments,
+    Deletion(Layout),
+}
+
 struct World {
     random: u64,
+    layout: Layout,
+    /// The positions at which partitions are split and merged.
+    splits: [Bytes; 3],
+    /// The position whose partition decides.
+    anchor: Bytes,
+    /// The rows of other clients, with their versions.
+    others: BTreeMap<Bytes, Version>,
     /// By their first keys.
     partitions: BTreeMap<Bytes, Log>,
     write: Write,
@@ -59,18 +80,62 @@ struct World {
 }
 
 impl World {
-    fn new(seed: u64) -> Self {
-        let mut items: Vec<Item> = KEYS.iter().map(|key| increment(*key, 1)).collect();
-        items[2].condition = Condition::Absent;
-        let write = Write { session: Some(session(7, 1)), op: Op::Batch(items) };
-        let partitions = BTreeMap::from([(Bytes::new(), Log::all())]);
-        let (attempts, steps, votes, told, denied, applied) = Default::default();
-        let mut world = Self { random: seed, partitions, write, attempts, steps, votes, told, denied, applied };
-        if world.draw(2) == 0 {
-            world.write.op = Op::Batch(KEYS.iter().map(|key| increment(*key, 1)).collect());
-        }
-        world.reshape("d");
+    fn new(seed: u64, workload: Workload) -> Self {
+        let layout = if let Workload::Deletion(layout) = workload { layout } else { Layout::Ordered };
+        let splits = match layout {
+            Layout::Ordered => SPLITS.map(Bytes::from),
+            Layout::Hashed => [1, 2, 3].map(|quarters| position_of_token(quarters << 62)),
+        };
+        let mut world = Self {
+            random: seed,
+            layout,
+            splits,
+            anchor: Bytes::new(),
+            others: BTreeMap::new(),
+            partitions: BTreeMap::from([(Bytes::new(), Log::new(layout, Span::all()))]),
+            write: Write { session: Some(session(7, 1)), op: Op::Batch(Vec::new()) },
+            attempts: Vec::new(),
+            steps: Vec::new(),
+            votes: Vec::new(),
+            told: Vec::new(),
+            denied: Vec::new(),
+            applied: Vec::new(),
+        };
+
+        world.write.op = if workload == Workload::Increments { world.increments() } else { world.deletion() };
+        let items = world.write.op.items();
+        world.anchor = world.home().of_item(&items[anchor_item(items)]).start;
+        world.reshape(1);
         world
+    }
+
+    fn increments(&mut self) -> Op {
+        let mut items: Vec<Item> = KEYS.iter().map(|key| increment(*key, 1)).collect();
+        if self.draw(2) != 0 {
+            items[2].condition = Condition::Absent;
+        }
+        Op::Batch(items)
+    }
+
+    /// Puts the first rows of other clients, and returns the write. It may raise a counter in its range.
+    fn deletion(&mut self) -> Op {
+        (0..FIRST_ROWS).for_each(|_| self.put_other());
+        let mut items = vec![Item::delete_range(RowRange { span: deleted(), tokens: None })];
+        items.extend((self.draw(2) == 0).then(|| increment(KEYS[0], 1)));
+        Op::Transaction(Box::new(Transaction { fingerprint: 7, checks: Checks::default(), items }))
+    }
+
+    /// Another client puts a new row, unless it is locked.
+    fn put_other(&mut self) {
+        let key = Bytes::from(format!("{}{}", char::from(b"abcdefgh"[self.draw(8)]), self.others.len()));
+        let answer = self.owner(&position(self.layout, &key)).op(Op::Single(put(key.clone(), "")));
+        if let Ok(Effect::Single(result)) = answer {
+            self.others.insert(key, result.version);
+        }
+    }
+
+    const fn home(&self) -> Home {
+        Home { keyspace: KeyspaceId(1), layout: self.layout }
     }
 
     fn draw(&mut self, below: usize) -> usize {
@@ -82,29 +147,31 @@ impl World {
         self.partitions.values_mut().find(|log| log.store.span().contains(position)).expect("all keys have a partition")
     }
 
-    /// Splits at this key, or merges the partitions on its two sides.
-    fn reshape(&mut self, at: &'static str) {
-        let right = self.partitions.remove(at.as_bytes());
+    /// Splits at one of the three positions, or merges the partitions on its two sides.
+    fn reshape(&mut self, number: usize) {
+        let at = self.splits[number].clone();
+        let right = self.partitions.remove(&at);
         let change = match &right {
             Some(right) => Change::Absorb { state: right.store.export() },
             None => {
                 let (child, members, leader) = (PartitionId(1), Vec::new(), Default::default());
-                Change::Split(Box::new(Split { at: at.into(), child, members, leader, map_version: 1 }))
+                Change::Split(Box::new(Split { at: at.clone(), child, members, leader, map_version: 1 }))
             }
         };
-        let (_, left) =
-            self.partitions.range_mut(..Bytes::from(at)).next_back().expect("one begins with the empty key");
+        let (_, left) = self.partitions.range_mut(..at.clone()).next_back().expect("one begins with the empty key");
         left.index += 1;
         let (reshape, now_ms) = (Reshape { epoch: left.store.epoch(), term: 1, change }, left.now_ms);
         if let Some(Child { store, .. }) = left.store.reshape(left.index, 1, &reshape) {
-            self.partitions.insert(at.into(), Log { store, index: SEED_INDEX, now_ms: now_ms + 3 });
+            self.partitions.insert(at, Log { store, index: SEED_INDEX, now_ms: now_ms + 3 });
         }
     }
 
     fn begin(&mut self) {
-        let home = Home { keyspace: KeyspaceId(1), layout: Layout::Ordered };
-        let homes = Homes { items: vec![home; KEYS.len()], ..Homes::default() };
-        let locate = |_, span: &Span| Some(PartitionId(self.partitions.range(..=span.start.clone()).count() as u64));
+        let homes = Homes { items: vec![self.home(); KEYS.len()], ..Homes::default() };
+        let locate = |_, at: &Bytes| {
+            let spans = self.partitions.values().map(|log| log.store.span().clone());
+            (0..).map(PartitionId).zip(spans).find(|(_, span)| span.contains(at))
+        };
         let plan = Plan::new(&self.write, &homes, 1, locate).unwrap();
         let (number, parts) = (self.attempts.len(), plan.outline.parts.len());
         let id = TransactionId { session: 100 + number as u128, opened: version_at(START_MS), sequence: 1 };
@@ -126,11 +193,13 @@ impl World {
     }
 
     fn send_verdict(&mut self, attempt: usize, verdict: Verdict, is_coordinator: bool) {
-        self.send(Sender::Decider(attempt, is_coordinator), attempt, KEYS[0].into(), Phase::Decide(verdict));
+        self.send(Sender::Decider(attempt, is_coordinator), attempt, self.anchor.clone(), Phase::Decide(verdict));
     }
 
     fn send_finish(&mut self, attempt: usize, commit: Option<Version>) {
-        KEYS.iter().for_each(|key| self.send(Sender::Nobody, attempt, (*key).into(), Phase::Finish { commit }));
+        for position in [Bytes::new()].into_iter().chain(self.splits.clone()) {
+            self.send(Sender::Nobody, attempt, position, Phase::Finish { commit });
+        }
     }
 
     fn apply(&mut self, sender: Sender, step: &Step) {
@@ -221,7 +290,7 @@ impl World {
     /// The leader of the anchor does what the server's keeper does.
     fn succeed(&mut self, attempt: usize) {
         let id = self.attempts[attempt].id;
-        let anchor = self.owner(KEYS[0].as_bytes());
+        let anchor = self.owner(&self.anchor.clone());
         let Some((_, found)) = anchor.store.coordinations().find(|(other, _)| *other == id) else { return };
         let Coordination { outline, committed, .. } = found.clone();
         if committed.is_none() {
@@ -231,7 +300,7 @@ impl World {
         } else if self.has_record(id) {
             self.send_finish(attempt, committed);
         } else {
-            self.owner(KEYS[0].as_bytes()).op(Op::Forget(vec![id])).unwrap();
+            self.owner(&self.anchor.clone()).op(Op::Forget(vec![id])).unwrap();
         }
     }
 
@@ -241,11 +310,15 @@ impl World {
 
     fn ask(&mut self, attempt: usize) {
         if self.has_record(self.attempts[attempt].id) && !planted(Bug::LostCoordinatorIgnored) {
-            self.send(Sender::Asker(attempt), attempt, KEYS[0].into(), Phase::Cancel { part: 0 });
+            self.send(Sender::Asker(attempt), attempt, self.anchor.clone(), Phase::Cancel { part: 0 });
         }
     }
 
     fn act(&mut self) {
+        if !self.others.is_empty() && self.draw(3) == 0 {
+            self.put_other();
+        }
+
         let attempt = self.draw(self.attempts.len());
         match self.draw(24) {
             0 if self.attempts.len() < 3 => self.begin(),
@@ -253,8 +326,8 @@ impl World {
             2 => self.succeed(attempt),
             3 => self.ask(attempt),
             4 | 5 => {
-                let at = SPLITS[self.draw(SPLITS.len())];
-                self.reshape(at);
+                let number = self.draw(SPLITS.len());
+                self.reshape(number);
             }
             6..15 if !self.steps.is_empty() => {
                 let at = self.draw(self.steps.len());
@@ -296,6 +369,13 @@ impl World {
         if self.partitions.values().any(is_open) {
             return Err("a lock stays".to_owned());
         }
+        if self.denied.iter().any(|attempt| self.applied.contains(&self.attempts[*attempt].id)) {
+            return Err("told \"not applied\", and it is".to_owned());
+        }
+        if self.others.is_empty() { self.judge_increments() } else { self.judge_deletion() }
+    }
+
+    fn judge_increments(&mut self) -> Result<bool, String> {
         let found = KEYS.map(|key| self.owner(key.as_bytes()).store.get(&key.into()).unwrap());
         let stored: u64 = self.partitions.values().map(|log| log.store.rows()).sum();
         if found.iter().any(|row| *row != found[0]) || found[0].as_ref().is_some_and(|row| row.value != "1") {
@@ -311,25 +391,59 @@ impl World {
                 return Err(format!("told {answer:?}, and the rows have version {version:?}"));
             }
         }
-        match self.denied.iter().any(|attempt| self.applied.contains(&self.attempts[*attempt].id)) {
-            true => Err("told \"not applied\", and it is".to_owned()),
-            false => Ok(version.is_some()),
+        Ok(version.is_some())
+    }
+
+    /// Exactly the rows of the range that are older than the commit must be gone.
+    fn judge_deletion(&self) -> Result<bool, String> {
+        let stored: BTreeMap<Bytes, Row> = self.partitions.values().flat_map(|log| rows(&log.store)).collect();
+        let gone: Vec<&Bytes> = self.others.keys().filter(|key| !stored.contains_key(*key)).collect();
+        if self.applied.iter().any(|id| *id != self.applied[0]) {
+            return Err("applied twice".to_owned());
         }
+        let has_counter = self.write.op.items().len() > 1 && !gone.is_empty();
+        if stored.get(KEYS[0].as_bytes()).map(|row| &*row.value) != has_counter.then_some(b"1") {
+            return Err(format!("the counter does not fit {gone:?}"));
+        }
+
+        let older = |version: Version| -> Vec<&Bytes> {
+            self.others
+                .iter()
+                .filter(|(key, at)| deleted().contains(key) && **at < version)
+                .map(|(key, _)| key)
+                .collect()
+        };
+        let newest_gone = gone.iter().map(|key| self.others[*key] + 1).max();
+        if newest_gone.is_some_and(|version| older(version) != gone) {
+            return Err(format!("applied in part: {gone:?}"));
+        }
+
+        for answer in &self.told {
+            let Ok(Effect::Transaction(result)) = answer else { return Err(format!("told {answer:?}")) };
+            let is_right =
+                |told: &Committed| older(told.version) == gone && told.items[0].number == Some(gone.len() as i64);
+            if !result.as_ref().as_ref().is_ok_and(is_right) {
+                return Err(format!("told {answer:?}, and {gone:?} are deleted"));
+            }
+        }
+        Ok(!gone.is_empty())
     }
 }
 
-fn run(seed: u64) -> Result<bool, String> {
-    let mut world = World::new(seed);
+fn run(seed: u64, workload: Workload) -> Result<bool, String> {
+    let mut world = World::new(seed, workload);
     world.begin();
     (0..world.draw(150)).for_each(|_| world.act());
     world.heal();
-    world.judge().map_err(|wrong| format!("seed {seed}: {wrong}"))
+    world.judge().map_err(|wrong| format!("{workload:?}, seed {seed}: {wrong}"))
 }
 
 #[test]
 fn in_any_order_of_steps_a_write_is_applied_once_as_told_and_no_lock_stays() {
-    let applied = (0..RUNS).filter(|seed| run(*seed).unwrap()).count() as u64;
-    assert!((RUNS / 10..RUNS * 9 / 10).contains(&applied), "{applied} of {RUNS} runs have committed");
+    for workload in [Workload::Increments, Workload::Deletion(Layout::Ordered), Workload::Deletion(Layout::Hashed)] {
+        let applied = (0..RUNS).filter(|seed| run(*seed, workload).unwrap()).count() as u64;
+        assert!((RUNS / 10..RUNS * 9 / 10).contains(&applied), "{applied} of {RUNS} runs have committed");
+    }
 }
 
 /// Two transactions in two partitions each read the row that the other one writes. Returns whether some order of their four
@@ -342,10 +456,10 @@ fn has_write_skew() -> bool {
         let transaction =
             Transaction { fingerprint: 0, checks: Checks { rows, ranges: Vec::new() }, items: vec![put(written, "")] };
         let write = Write { session: None, op: Op::Transaction(Box::new(transaction)) };
-        Plan::new(&write, &homes, 1, |_, span| Some(PartitionId(u64::from(span.start > "d")))).unwrap()
+        Plan::new(&write, &homes, 1, |_, at| Some((PartitionId(u64::from(at > "d")), Span::all()))).unwrap()
     });
     (0..200).any(|seed| {
-        let (mut world, mut left) = (World::new(seed), vec![(0, 0), (0, 1), (1, 0), (1, 1)]);
+        let (mut world, mut left) = (World::new(seed, Workload::Increments), vec![(0, 0), (0, 1), (1, 0), (1, 1)]);
         while !left.is_empty() {
             let (of, part) = left.swap_remove(world.draw(left.len()));
             let id = TransactionId { session: of as u128 + 1, opened: version_at(START_MS), sequence: 1 };
@@ -382,10 +496,13 @@ fn each_rule_is_needed() {
         LostCoordinatorIgnored,
         SnapshotWithoutRecords,
     ];
-    for bug in bugs {
+    let of_deletions =
+        [DeletedRangeUnlocked, DeletionWithoutTokens].map(|bug| (bug, Workload::Deletion(Layout::Hashed)));
+    for (bug, workload) in bugs.map(|bug| (bug, Workload::Increments)).into_iter().chain(of_deletions) {
         plant::set(Some(bug));
         // A store with rows of another partition cannot be merged.
-        let is_found = (0..10 * RUNS).any(|seed| !matches!(std::panic::catch_unwind(|| run(seed)), Ok(Ok(_))));
+        let is_found =
+            (0..10 * RUNS).any(|seed| !matches!(std::panic::catch_unwind(|| run(seed, workload)), Ok(Ok(_))));
         plant::set(None);
         assert!(is_found, "{bug:?} is not detected");
     }

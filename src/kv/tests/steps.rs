@@ -14,7 +14,7 @@ fn transaction(checks: Checks, items: Vec<Item>) -> Op {
 fn plan(session: Option<WriteId>, op: Op) -> Plan {
     let homes = vec![Home { keyspace: KeyspaceId(1), layout: Layout::Ordered }; 8];
     let halves = [span("", Some("m")), span("m", None)];
-    let locate = |_, of: &Span| halves.iter().position(|half| half.contains_span(of)).map(|at| PartitionId(at as u64));
+    let locate = |_, at: &Bytes| (0..).map(PartitionId).zip(halves.clone()).find(|(_, half)| half.contains(at));
     Plan::new(&Write { session, op }, &Homes { rows: homes.clone(), ranges: homes.clone(), items: homes }, 1, locate)
         .unwrap()
 }

@@ -224,7 +224,9 @@ mod tests {
         let item = kv::Item { key: key.into(), condition: kv::Condition::Any, action, return_previous: false };
         let write = kv::Write { session: None, op: kv::Op::Batch(vec![item]) };
         let items = vec![kv::Home { keyspace: KeyspaceId(1), layout: Layout::Ordered }];
-        let plan = kv::Plan::new(&write, &kv::Homes { items, ..Default::default() }, 1, |_, _| Some(PartitionId(1)));
+        let plan = kv::Plan::new(&write, &kv::Homes { items, ..Default::default() }, 1, |_, _| {
+            Some((PartitionId(1), Span::all()))
+        });
         plan.unwrap().prepare(kv::TransactionId { session: 1, opened: 1, sequence }, 0, 0)
     }
 

@@ -207,6 +207,7 @@ impl PartitionMachine {
             // A transaction can commit below `before`. And its end makes the changes final that came after its lock.
             self.watchers.changed(self.store.changed_after(before).chain(self.store.released().into_iter().flatten()));
             self.store.cleared_after(before).for_each(|(version, keys)| self.watchers.cleared(version, keys));
+            self.store.released_ranges().iter().for_each(|(at, keys)| self.watchers.cleared(*at, keys));
         }
         if self.store.released().is_some() {
             self.lock_waits.wake();

@@ -160,7 +160,7 @@ impl Pauses {
     /// lock rows in another partition, for which the reader waits.
     #[must_use]
     pub fn refuses(&self, step: &kv::Step, since: Version) -> bool {
-        self.held_until(since, |keys| step.items().iter().any(|item| keys.contains(&item.key))).is_some()
+        self.held_until(since, |keys| keys.is_written_by_any(step.items())).is_some()
     }
 
     /// Adds a write to the group if it has to wait, and returns the age of the group. `now` is the time of this node.

@@ -226,7 +226,7 @@ impl LockQueues {
             return;
         }
         let written = writes.iter().zip(replies).filter(|(_, reply)| has_written(reply));
-        for item in written.flat_map(|(write, _)| write.op.items()) {
+        for item in written.flat_map(|(write, _)| write.op.items()).filter(|item| item.range().is_none()) {
             self.change(&item.key, |queue| match (&item.action, queue.waiters.first_key_value()) {
                 (kv::Action::Delete { .. }, _) => queue.wake_front(),
                 (_, Some((place, first))) if first.has_turn => queue.remove(place.waiter),

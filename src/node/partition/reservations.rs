@@ -258,7 +258,7 @@ impl Reservations {
         }
         let mut state = self.state.lock();
         for (write, _) in writes.iter().zip(replies).filter(|(_, reply)| has_written(reply)) {
-            write.op.items().iter().for_each(|item| state.end_turn(&item.key, |_| true));
+            write.op.items().iter().filter_map(kv::Item::row_key).for_each(|key| state.end_turn(key, |_| true));
         }
     }
 }

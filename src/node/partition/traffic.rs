@@ -42,7 +42,7 @@ fn bounds_of(op: &Op) -> Option<[Bytes; 2]> {
         Op::Batch(_) => &[],
         _ => return None,
     };
-    let keys = op.items().iter().map(|item| &item.key).chain(checked.iter().map(|row| &row.key));
+    let keys = op.items().iter().filter_map(|item| item.row_key()).chain(checked.iter().map(|row| &row.key));
     Some([keys.clone().min()?, keys.max()?].map(|key| Bytes::copy_from_slice(key)))
 }
 

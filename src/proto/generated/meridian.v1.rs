@@ -669,7 +669,7 @@ pub struct WriteReply {
     /// With `return_previous`: the row as it was before the write, if it existed.
     #[prost(message, optional, tag = "4")]
     pub previous: ::core::option::Option<Row>,
-    /// For increments: the new number.
+    /// For increments: the new number. For the deletion of a range: the number of its rows.
     #[prost(sint64, optional, tag = "5")]
     pub number: ::core::option::Option<i64>,
     /// Which partition and which node applied the write.
@@ -863,6 +863,12 @@ pub struct KeyedItem {
     /// The write. A condition in it must hold as well.
     #[prost(message, optional, tag = "2")]
     pub item: ::core::option::Option<BatchItem>,
+    /// Instead of `item`: deletes the rows of a range, before the other writes take effect. `WriteReply.number` counts them. Its
+    /// keyspace and its session are treated as those of an item.
+    #[prost(message, optional, boxed, tag = "3")]
+    pub delete_range: ::core::option::Option<
+        ::prost::alloc::boxed::Box<DeleteRangeRequest>,
+    >,
 }
 /// What became of a transaction.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -892,6 +898,9 @@ pub struct TransactReply {
     /// For transactions without writes: which replicas have checked the rows, one item for each partition.
     #[prost(message, repeated, tag = "8")]
     pub reads: ::prost::alloc::vec::Vec<ReadInfo>,
+    /// For a transaction that has deleted a range over several partitions: where it was applied, one item for each partition.
+    #[prost(message, repeated, tag = "9")]
+    pub parts: ::prost::alloc::vec::Vec<WriteInfo>,
 }
 /// Deletes all rows of a range.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -911,6 +920,10 @@ pub struct DeleteRangeRequest {
     /// Allows a request without bounds and without a prefix, which deletes all rows of the keyspace.
     #[prost(bool, tag = "5")]
     pub all: bool,
+    /// Deletes in each partition by itself, and so in any number of them. Readers can see a part of the range, and an error can
+    /// leave a part. Not in transactions.
+    #[prost(bool, tag = "6")]
+    pub each_partition: bool,
 }
 /// How many rows were deleted.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1094,7 +1107,7 @@ pub struct WatchRowsRequest {
     /// Watches only keys that begin with these bytes, as in `ScanRequest.prefix`.
     #[prost(bytes = "bytes", tag = "3")]
     pub prefix: ::prost::bytes::Bytes,
-    /// Continue behind the changes of this `WatchRowsReply.token`. All other fields must be the same as before. If the
+    /// Continue behind the changes of this `WatchRowsReply.token`. The keys must be the same as before. If the
     /// changes since then are no longer known, the call fails with HISTORY_COMPACTED. Empty: from now on.
     #[prost(bytes = "bytes", tag = "4")]
     pub token: ::prost::bytes::Bytes,
@@ -1104,14 +1117,18 @@ pub struct WatchRowsRequest {
     /// Return keys and versions without values.
     #[prost(bool, tag = "6")]
     pub keys_only: bool,
-    /// Return the changes of all partitions in the order of their versions, and all changes with the same version in one
-    /// reply. No change comes while one of the partitions has no quorum.
+    /// Return all changes with the same version in one reply, however many they are. Without it, that holds up to 2 MiB, or
+    /// with `parts` up to 8 MiB.
     #[prost(bool, tag = "7")]
     pub ordered: bool,
-    /// True: many changes are sent in several replies (see `WatchRowsReply.more`). False: all changes with the same version
-    /// are one message, whatever its size.
+    /// True: many changes are sent in several replies (see `WatchRowsReply.more`). False, and with `ordered`: all changes with
+    /// the same version are one message, whatever its size.
     #[prost(bool, tag = "8")]
     pub parts: bool,
+    /// Return the changes of each partition as they come. Without it, all changes come in the order of their versions, and none
+    /// comes while one of the partitions has no quorum. Excludes `ordered`.
+    #[prost(bool, tag = "9")]
+    pub unordered: bool,
 }
 /// Changes of the watched rows.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1833,7 +1850,7 @@ pub mod kv_client {
             req.extensions_mut().insert(GrpcMethod::new("meridian.v1.Kv", "Transact"));
             self.inner.unary(req, path, codec).await
         }
-        /// Deletes all rows of a range. This is atomic in each partition, but not across partitions.
+        /// Deletes all rows of a range at one moment, in up to 1,000 partitions.
         pub async fn delete_range(
             &mut self,
             request: impl tonic::IntoRequest<super::DeleteRangeRequest>,

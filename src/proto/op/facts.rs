@@ -86,6 +86,19 @@ pub enum Keys<'a> {
     Range(Option<&'a v1::KeyRange>),
 }
 
+impl<'a> Keys<'a> {
+    const fn of_range(range: Option<&'a v1::KeyRange>, prefix: &'a [u8]) -> Self {
+        if prefix.is_empty() { Self::Range(range) } else { Self::Prefix(prefix, range) }
+    }
+
+    fn of_write(write: &'a v1::KeyedItem) -> Option<Self> {
+        match &write.delete_range {
+            Some(delete) => Some(Self::of_range(delete.range.as_ref(), &delete.prefix)),
+            None => Some(Self::One(key_of_item(write.item.as_ref()?)?)),
+        }
+    }
+}
+
 impl Op {
     /// Whether it can change rows.
     #[inline]
@@ -169,8 +182,7 @@ impl Op {
             Rows::One(key) => own(Keys::One(key)),
             Rows::Many(keys) => keys.iter().find_map(|key| own(Keys::One(key))),
             Rows::Items(items) => items.iter().find_map(|item| own(Keys::One(key_of_item(item)?))),
-            Rows::Range(range, []) => own(Keys::Range(range.as_ref())),
-            Rows::Range(range, prefix) => own(Keys::Prefix(prefix, range.as_ref())),
+            Rows::Range(range, prefix) => own(Keys::of_range(range.as_ref(), prefix)),
             Rows::Keyspaces(names) => {
                 names.iter().find_map(|name| wanted(keyspace_name(name), Keys::Range(None), is_write))
             }
@@ -179,9 +191,7 @@ impl Op {
                 let ranges = ranges.iter().map(|check| {
                     (&check.keyspace, Keys::Range(check.part.as_ref().and_then(|part| part.range.as_ref())), false)
                 });
-                let writes = writes
-                    .iter()
-                    .filter_map(|write| Some((&write.keyspace, Keys::One(key_of_item(write.item.as_ref()?)?), true)));
+                let writes = writes.iter().filter_map(|write| Some((&write.keyspace, Keys::of_write(write)?, true)));
                 checks.chain(ranges).chain(writes).find_map(|(named, keys, is_write)| {
                     wanted(if is_routed && !self.is_write() { keyspace } else { keyspace_name(named) }, keys, is_write)
                 })
@@ -212,4 +222,18 @@ pub fn key_of_item(item: &v1::BatchItem) -> Option<&Bytes> {
         batch_item::Op::CompareAndSet(cas) => &cas.key,
         batch_item::Op::Increment(increment) => &increment.key,
     })
+}
+
+/// The keyspace that the item or the range of a transaction's write names itself, if any.
+#[must_use]
+pub fn keyspace_within(write: &v1::KeyedItem) -> Option<&str> {
+    match &write.delete_range {
+        Some(delete) => Some(&*delete.keyspace).filter(|name| !name.is_empty()),
+        None => keyspace_of_item(write.item.as_ref()?),
+    }
+}
+
+/// The ranges that a transaction deletes.
+pub fn deletions_of(transaction: &v1::TransactRequest) -> impl Iterator<Item = &v1::DeleteRangeRequest> {
+    transaction.writes.iter().filter_map(|write| write.delete_range.as_deref())
 }

@@ -16,7 +16,8 @@ mod tests;
 mod wire;
 
 pub use facts::{
-    Facts, KEYSPACE_DEFAULT, Keys, Mode, Rows, SHORT_HOLD, Touch, key_of_item, keyspace_name, keyspace_of_item,
+    Facts, KEYSPACE_DEFAULT, Keys, Mode, Rows, SHORT_HOLD, Touch, deletions_of, key_of_item, keyspace_name,
+    keyspace_of_item, keyspace_within,
 };
 pub use pause::{BeginPause, EndPause, PauseStep};
 pub use wire::{Decoder, Reply, Request, unknown};

@@ -24,7 +24,7 @@ fn transaction() -> v1::TransactRequest {
     v1::TransactRequest {
         checks: vec![v1::RowCheck { keyspace: "a".into(), key: "read".into(), ..Default::default() }],
         ranges: vec![v1::RangeCheck::default()],
-        writes: vec![v1::KeyedItem { keyspace: "b".into(), item: Some(put("written")) }],
+        writes: vec![v1::KeyedItem { keyspace: "b".into(), item: Some(put("written")), delete_range: None }],
         session: None,
     }
 }

@@ -47,7 +47,7 @@ fn with_keyspace(mut batch: v1::BatchRequest) -> v1::BatchRequest {
 /// Gives each write of a transaction that names no keyspace that of its item.
 fn with_keyspaces(mut request: v1::TransactRequest) -> v1::TransactRequest {
     for write in request.writes.iter_mut().filter(|write| write.keyspace.is_empty()) {
-        write.keyspace = write.item.as_ref().and_then(keyspace_of_item).unwrap_or_default().to_owned();
+        write.keyspace = super::keyspace_within(write).unwrap_or_default().to_owned();
     }
     request
 }

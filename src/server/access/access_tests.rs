@@ -156,11 +156,24 @@ proptest! {
 }
 
 #[test]
+fn a_transaction_deletes_only_ranges_that_its_user_may_write() {
+    let shop = account(vec![Grant { prefix: "a/".into(), ..Grant::new(Right::Write, "x") }]);
+    let lacks_for = |prefix: &'static str| {
+        let delete_range =
+            Some(Box::new(v1::DeleteRangeRequest { prefix: prefix.into(), all: true, ..Default::default() }));
+        let writes = vec![v1::KeyedItem { keyspace: "x".to_owned(), item: None, delete_range }];
+        let request = v1::TransactRequest { writes, ..Default::default() };
+        lacks(&shop, &Op::Transact(op::Transact { request, ..Default::default() }), false).is_some()
+    };
+    assert_eq!(["a/b", "a", "b", ""].map(lacks_for), [false, true, true, true]);
+}
+
+#[test]
 fn a_transaction_gives_no_right_on_other_keys_and_keyspaces() {
     let shop = account(vec![Grant::new(Right::Write, "x")]);
     let put = || v1::PutRequest { key: "a".into(), ..Default::default() };
     let item = || v1::BatchItem { op: Some(batch_item::Op::Put(put())) };
-    let writes = vec![v1::KeyedItem { keyspace: "x".to_owned(), item: Some(item()) }];
+    let writes = vec![v1::KeyedItem { keyspace: "x".to_owned(), item: Some(item()), delete_range: None }];
     let request = v1::TransactRequest { writes, ..Default::default() };
     let transact = |keyspace: &str| {
         Op::Transact(op::Transact { keyspace: keyspace.to_owned(), request: request.clone(), answer_bytes_max: 0 })

@@ -175,7 +175,7 @@ impl BusyRows {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use meridian_base::key::{Layout, PartitionId};
+    use meridian_base::key::{Layout, PartitionId, Span};
     use tokio::time::sleep;
 
     const KEYSPACE: KeyspaceId = KeyspaceId(1);
@@ -192,7 +192,7 @@ mod tests {
         let write = kv::Write { session: Some(session), op: kv::Op::Batch(keys.bytes().map(item).collect()) };
         let home = kv::Home { keyspace: KEYSPACE, layout: Layout::Ordered };
         let homes = kv::Homes { items: vec![home; keys.len()], ..Default::default() };
-        let plan = kv::Plan::new(&write, &homes, 1, |_, span| Some(PartitionId(span.start[0].into()))).unwrap();
+        let plan = kv::Plan::new(&write, &homes, 1, |_, at| Some((PartitionId(at[0].into()), Span::all()))).unwrap();
         (write, homes, plan.outline)
     }
 

@@ -16,10 +16,11 @@ use super::{
     waiting::Queueing,
 };
 use crate::convert;
+use bytes::Bytes;
 use meridian_base::{
     error::{Error, ErrorKind, Outcome},
     invariant,
-    key::{KeyspaceId, NodeId, PartitionId, Span, Version},
+    key::{KeyspaceId, NodeId, PartitionId, Version},
 };
 use meridian_client::router::PARTICIPANT_FACT;
 use meridian_env as env;
@@ -204,11 +205,11 @@ impl Coordinator {
         // Participants raise their time to that of the coordinator's session.
         self.anchor.wait_for_clock(until).await?;
         let map = node.routing().map();
-        let locate = |keyspace: KeyspaceId, span: &Span| {
+        let locate = |keyspace: KeyspaceId, position: &Bytes| {
             // A fence refuses only the parts that were planned by older maps.
             let is_dropped = map.policies().dropped.contains_key(&keyspace.0);
-            let found = map.locate(keyspace, &span.start)?;
-            (!is_dropped && found.span.contains_span(span)).then_some(found.id)
+            let found = map.locate(keyspace, position)?;
+            (!is_dropped).then(|| (found.id, found.span.clone()))
         };
         let plan = Plan::new(&self.request.write, &self.request.homes, map.version(), locate);
         let plan =

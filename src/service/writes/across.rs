@@ -11,21 +11,24 @@ use crate::{
 };
 use futures_util::future::BoxFuture;
 use meridian_base::{
-    error::{Error, ErrorKind},
+    error::{Error, ErrorKind, Outcome},
     key::{KeyKind, Layout, PartitionId, position},
 };
 use meridian_client::{
     query,
-    router::positions_of_range,
+    router::{positions_of_deletion, positions_of_range},
     token::{Seen, SessionToken},
 };
 use meridian_kv as kv;
 use meridian_placement::{Keyspace, Map};
 use meridian_proto::{
-    op::{self, Answer, Op, key_of_item, keyspace_name},
+    op::{self, Answer, Op, deletions_of, key_of_item, keyspace_name},
     v1,
 };
 use std::sync::Arc;
+
+/// Most partitions of the ranges that one transaction deletes. A partition counts once for each range.
+const DELETED_PARTITIONS_MAX: usize = 1_000;
 
 /// Whether a request for one partition is a transaction or an atomic batch with rows that lie elsewhere by this map.
 pub fn is_across(map: &Map, request: &op::Request) -> bool {
@@ -54,6 +57,7 @@ pub fn is_across(map: &Map, request: &op::Request) -> bool {
                 || request.writes.iter().filter_map(|write| write.item.as_ref()).any(has_outside)
                 || request.checks.iter().any(|check| is_outside(&check.key))
                 || request.ranges.iter().any(is_beyond)
+                || deletions_of(request).any(|delete| !span.contains_span(&positions_of_deletion(layout, delete)))
         }
         _ => false,
     }
@@ -105,32 +109,47 @@ impl Call<'_> {
             let write = Rules { kind: KeyKind::Bytes, ..self.rules }.write(op, None)?.ok_or_else(op::unknown)?;
             let checked =
                 if let kv::Op::Transaction(transaction) = &write.op { transaction.checks.rows.as_slice() } else { &[] };
-            let written = write.op.items().iter().map(|item| &item.key).zip(&items);
+            let written = write.op.items().iter().zip(&items).filter_map(|(item, of)| Some((item.row_key()?, of)));
             for (key, keyspace) in written.chain(checked.iter().map(|row| &row.key).zip(&rows)) {
                 query::check_key(keyspace.kind, key)?;
             }
-            let Some((first, keyspace)) = write.op.items().first().zip(items.first()) else {
-                return Err(Error::field("route", "a transaction without writes is not for one partition"));
-            };
-            let id = self.partition.id;
-            if map.locate(keyspace.id, &position(keyspace.layout, &first.key)).is_none_or(|anchor| anchor.id != id) {
-                let message = format!("partition {id} does not have the first key that the request writes");
-                return Err(Error::new(ErrorKind::WrongPartition, message).hint(self.node.hint(id)));
-            }
+
             let homes = |of: Vec<&Keyspace>| {
                 of.iter().map(|found| kv::Home { keyspace: found.id, layout: found.layout }).collect()
             };
             let homes = kv::Homes { rows: homes(rows), ranges: homes(ranges), items: homes(items) };
+            self.check_anchor(&map, &write.op, &homes)?;
+            self.check_level(&write.op)?;
+            let deletes_ranges = check_deleted_partitions(&map, &write.op, &homes)? > 0;
+
             let asked = AskedWrite { keys: convert::keys_of(&write.op) };
             let request = Request { write, homes, answer_bytes_max, deadline: self.deadline };
             let concluded = Coordinator::commit(Arc::clone(self.carrier), Arc::clone(&self.partition), request).await?;
-            let infos = self.infos_of(&concluded, asked.keys.len());
-            Ok(answer_of(&asked, concluded.answer?, |item| infos[item].clone()))
+            let Infos { of_items, of_parts } = self.infos_of(&concluded, asked.keys.len());
+            let mut answer = answer_of(&asked, concluded.answer?, |item| of_items[item].clone());
+            if deletes_ranges && let Answer::Transact(reply) = &mut answer {
+                reply.parts = of_parts;
+            }
+            Ok(answer)
         })
     }
 
-    /// Says for each item where it was written. The session token of the first one covers all partitions.
-    fn infos_of(&self, concluded: &Concluded, items: usize) -> Vec<v1::WriteInfo> {
+    /// Checks that this partition is the anchor. Only there does a repetition find the first answer.
+    fn check_anchor(&self, map: &Map, op: &kv::Op, homes: &kv::Homes) -> Result<(), Error> {
+        let at = kv::anchor_item(op.items());
+        let Some((first, home)) = op.items().get(at).zip(homes.items.get(at)) else {
+            return Err(Error::field("route", "a transaction without writes is not for one partition"));
+        };
+
+        let id = self.partition.id;
+        if map.locate(home.keyspace, &home.of_item(first).start).is_some_and(|anchor| anchor.id == id) {
+            return Ok(());
+        }
+        let message = format!("partition {id} does not have the first key that the request writes");
+        Err(Error::new(ErrorKind::WrongPartition, message).hint(self.node.hint(id)))
+    }
+
+    fn infos_of(&self, concluded: &Concluded, items: usize) -> Infos {
         let version = kv::Reply { answer: concluded.answer.clone(), replayed: false }.version();
         let map = self.node.routing().map();
         // A reader with an older map could ask the partitions that had these rows before a split.
@@ -138,6 +157,7 @@ impl Call<'_> {
 
         let mut all = of_map.clone();
         let mut infos = vec![None; items];
+        let mut of_parts = Vec::with_capacity(concluded.parts.len());
         for (items, entries) in &concluded.parts {
             let mut token = of_map.clone();
             for Entry { partition, at, bounds, .. } in entries {
@@ -161,10 +181,36 @@ impl Call<'_> {
                 session_token: token.encode(),
             };
             items.iter().for_each(|item| infos[*item as usize] = Some(info.clone()));
+            of_parts.push(info);
         }
 
-        let anchor = infos[0].clone().unwrap_or_default();
-        infos[0] = Some(v1::WriteInfo { session_token: all.encode(), ..anchor.clone() });
-        infos.into_iter().map(|info| info.unwrap_or_else(|| anchor.clone())).collect()
+        let anchor = of_parts.first().cloned().unwrap_or_default();
+        let mut of_items: Vec<_> = infos.into_iter().map(|info| info.unwrap_or_else(|| anchor.clone())).collect();
+        of_items[0].session_token = all.encode();
+        Infos { of_items, of_parts }
     }
+}
+
+/// Says where a transaction was written.
+struct Infos {
+    /// The session token of the first item covers all partitions.
+    of_items: Vec<v1::WriteInfo>,
+    of_parts: Vec<v1::WriteInfo>,
+}
+
+/// Counts the partitions of the ranges that a transaction deletes. Each has a part, which the anchor must store.
+fn check_deleted_partitions(map: &Map, op: &kv::Op, homes: &kv::Homes) -> Result<usize, Error> {
+    let mut count = 0;
+    for (item, home) in op.items().iter().zip(&homes.items).filter(|(item, _)| item.range().is_some()) {
+        count += map.overlapping(home.keyspace, &home.of_item(item)).count();
+        if count > DELETED_PARTITIONS_MAX {
+            let message = format!(
+                "the deleted ranges lie in more than {DELETED_PARTITIONS_MAX} partitions: delete shorter ranges, or with the \
+                 option `each_partition`, which is not atomic"
+            );
+            let error = Error::new(ErrorKind::BatchTooLarge, message).with("limit", DELETED_PARTITIONS_MAX);
+            return Err(error.in_field("range").outcome(Outcome::NotApplied));
+        }
+    }
+    Ok(count)
 }

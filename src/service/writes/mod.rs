@@ -130,6 +130,7 @@ impl Call<'_> {
         let is_part = is_part(&op);
         let mut write = self.rules.write(op, tokens)?.ok_or_else(op::unknown)?;
         write.session.iter_mut().for_each(|session| session.is_part = is_part);
+        self.check_level(&write.op)?;
         if self.is_etcd {
             prepare_restore(&mut write.op)?;
         }

@@ -11,6 +11,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use meridian_base::{
     error::{Error, ErrorKind},
+    feature::Level,
     key::Tokens,
 };
 use meridian_client::query;
@@ -29,9 +30,13 @@ impl Rules<'_> {
         // The session is no part of the request that it identifies.
         pb.session = None;
         let fingerprint = kv::fingerprint(&pb.encode_to_vec());
-        let item = |write: v1::KeyedItem| match write.item {
-            Some(item) => self.batch_item(item),
-            None => Err(Error::field("writes", "a write of the transaction is empty")),
+        let item = |write: v1::KeyedItem| match (write.delete_range, write.item) {
+            (Some(delete), _) => {
+                let span = self.span_with_prefix(delete.range.as_ref(), &delete.prefix)?;
+                Ok(kv::Item::delete_range(kv::RowRange { span, tokens: None }))
+            }
+            (None, Some(item)) => self.batch_item(item),
+            (None, None) => Err(Error::field("writes", "a write of the transaction is empty")),
         };
         let items = std::mem::take(&mut pb.writes).into_iter().map(item).collect::<Result<Vec<_>, Error>>()?;
         Ok(kv::Transaction { fingerprint, checks: self.checks(pb)?, items })
@@ -85,6 +90,14 @@ fn not_applied(failed: kv::Failed) -> v1::TransactReply {
 }
 
 impl Call<'_> {
+    /// Refuses a transaction with a range while nodes of the release before may run.
+    pub(super) fn check_level(&self, op: &kv::Op) -> Result<(), Error> {
+        match op.deleted_ranges().next() {
+            Some(_) => self.node.feature_level().require(Level::RANGE_DELETIONS, "a transaction that deletes a range"),
+            None => Ok(()),
+        }
+    }
+
     /// Answers verifies with the same options after one leadership check. Returns one answer for each, in order.
     #[inline(never)]
     pub(crate) fn verifies(&self, requests: Vec<op::Request>) -> BoxFuture<'_, Vec<Result<Answer, Error>>> {

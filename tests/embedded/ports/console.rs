@@ -281,6 +281,7 @@ async fn each_request_counts_once_and_the_rows_of_a_keyspace_are_exact() {
         let write = |key: String| v1::KeyedItem {
             keyspace: "shop".into(),
             item: Some(v1::BatchItem { op: Some(v1::batch_item::Op::Put(put("", &key, "v"))) }),
+            delete_range: None,
         };
         let condition = Some(v1::Condition { must: Some(v1::condition::Must::Absent(true)) });
         let check = v1::RowCheck { keyspace: "shop".into(), key: "a/0/0".into(), condition, read_at: 0 };

@@ -2,8 +2,8 @@
 
 use crate::support::{Cluster, PATIENCE, eventually, increment, kind_of, put, virtual_time};
 use meridian::{
-    client::{Client, Consistency, ErrorKind, Expected, Outcome, Row, Transaction},
-    key::{Layout, Span},
+    client::{Client, Consistency, ErrorKind, Expected, Outcome, Row, Transaction, keys::Prefix},
+    key::Layout,
     kv,
     node::Node,
     proto::v1::{self, batch_item},
@@ -143,6 +143,7 @@ async fn a_repeated_request_is_applied_once_through_any_node_and_after_a_merge()
         let write = |keyspace: &str| v1::KeyedItem {
             keyspace: keyspace.into(),
             item: Some(v1::BatchItem { op: Some(batch_item::Op::Put(put("", "k", "v"))) }),
+            delete_range: None,
         };
         let transaction = v1::TransactRequest { writes: vec![write("two"), write(keyspace)], ..Default::default() };
         assert_eq!(kind_of(cluster.kv(0).await.transact(transaction.clone()).await), expected);
@@ -168,7 +169,7 @@ async fn prepare(cluster: &Cluster, keyspaces: [&str; 2], key: &'static str, par
     let action = kv::Action::Put { value: "7".into() };
     let item = kv::Item { key: key.into(), condition: kv::Condition::Any, action, return_previous: false };
     let write = kv::Write { session: None, op: kv::Op::Batch(vec![item; 2]) };
-    let locate = |keyspace, span: &Span| map.locate(keyspace, &span.start).map(|partition| partition.id);
+    let locate = |keyspace, at: &bytes::Bytes| map.locate(keyspace, at).map(|found| (found.id, found.span.clone()));
     let plan = kv::Plan::new(&write, &homes, map.version(), locate).unwrap();
     let id = kv::TransactionId { session: any.stamp().into(), opened: any.stamp(), sequence: 1 };
     for part in parts {
@@ -199,6 +200,106 @@ async fn a_transaction_without_its_coordinator_commits_only_if_all_parts_are_pre
         let rows = client.keyspace(name);
         assert_eq!([number(rows.get("half").await.unwrap()), number(rows.get("whole").await.unwrap())], [0, 7]);
     }
+}
+
+async fn create_hashed(cluster: &Cluster, name: &str) {
+    let layout = v1::Layout::Hashed.into();
+    cluster.create(v1::CreateKeyspaceRequest { name: name.into(), layout, partitions: 3, ..Default::default() }).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_deletion_leaves_no_row_that_moves_within_its_range_and_is_never_seen_half_done() {
+    let _time = virtual_time();
+    let cluster = Cluster::start(3, 3).await;
+    cluster.create_split("ordered", &["job/3", "job/6"], 3).await;
+    create_hashed(&cluster, "hashed").await;
+    let client = client(&cluster).await;
+
+    for (rows, round) in ["ordered", "hashed"].map(|name| client.keyspace(name)).iter().cycle().zip(0..8) {
+        let key = |row: u64, step: u64| format!("job/{}/{row}", (row + 4 * step) % 9);
+        (0..9).fold(rows.batch().atomic(), |batch, row| batch.put(key(row, 0), "")).put("other", "").await.unwrap();
+        let mover = async |row| {
+            for step in 0..6 {
+                let old = key(row, step);
+                rows.batch().delete_when(old, Expected::Present).put(key(row, step + 1), "").atomic().await.unwrap();
+            }
+        };
+        let counter = async {
+            for _ in 0..10 {
+                assert!([0, 9].contains(&rows.count(Prefix("job/")).await.unwrap()));
+            }
+        };
+        let deleter = async {
+            for _ in 0..round {
+                rows.put("other", "").await.unwrap();
+            }
+            rows.delete_range(Prefix("job/")).await.unwrap()
+        };
+        let ((), (), (), deleted) = tokio::join!(mover(0), mover(8), counter, deleter);
+        assert_eq!((deleted, rows.count(..).await.unwrap()), (9, 1));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_transaction_deletes_ranges_of_several_keyspaces_before_its_later_writes() {
+    let _time = virtual_time();
+    let cluster = Cluster::start(3, 3).await;
+    cluster.create_split("ordered", &["c/2"], 3).await;
+    create_hashed(&cluster, "hashed").await;
+    cluster.create_even("numbers", 100, v1::Layout::Ordered, 4).await;
+    let client = client(&cluster).await;
+    let both = ["ordered", "hashed"].map(|name| client.keyspace(name));
+    let numbers = client.integer_keyspace("numbers");
+    for rows in &both {
+        ["a", "c/1", "c/2", "c/3", "z"].iter().fold(rows.batch(), |batch, key| batch.put(*key, "5")).await.unwrap();
+    }
+    [1, 20, 60, 61].into_iter().fold(numbers.batch(), |batch, key| batch.put(key, "")).await.unwrap();
+
+    let keys = |rows: Vec<Row>| rows.into_iter().map(|row| row.key).collect::<Vec<_>>();
+    let erase = async |t: Transaction| {
+        for rows in &both {
+            t.put(rows, "c/4", "dropped");
+            t.delete_range(rows, Prefix("c/"));
+            t.put(rows, "c/2", "new");
+            assert_eq!(t.get(rows, "c/1").await?, None);
+            assert_eq!(keys(t.scan(rows, ..).await?), ["a", "c/2", "z"]);
+            assert_eq!(keys(t.scan_last(rows, .., 2).await?), ["z", "c/2"]);
+            t.increment(rows, "c/3", 1);
+        }
+        t.delete_range(&numbers, 20..=60);
+        Ok(t.scan(&numbers, ..).await?.into_iter().map(|row| row.key).collect::<Vec<u64>>())
+    };
+    assert_eq!(client.transaction(erase).await.unwrap(), [1, 61]);
+
+    assert_eq!(numbers.count(..).await.unwrap(), 2);
+    for rows in &both {
+        assert_eq!(keys(rows.scan(..).await.unwrap()), ["a", "c/2", "c/3", "z"]);
+        assert_eq!(number(rows.get("c/3").await.unwrap()), 1);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_wrong_deletion_is_refused_and_deletes_nothing() {
+    let _time = virtual_time();
+    let cluster = Cluster::start(1, 1).await;
+    cluster.create_split("two", &["m"], 1).await;
+    let rows = client(&cluster).await.keyspace("two");
+    rows.put("a", "").await.unwrap();
+
+    let all = v1::DeleteRangeRequest { all: true, ..Default::default() };
+    let write = |delete| v1::KeyedItem { keyspace: "two".into(), item: None, delete_range: Some(Box::new(delete)) };
+    let item = Some(v1::BatchItem { op: Some(batch_item::Op::Put(put("", "k", "v"))) });
+    for (writes, expected) in [
+        (vec![write(v1::DeleteRangeRequest::default())], ErrorKind::InvalidField),
+        (vec![write(v1::DeleteRangeRequest { each_partition: true, ..all.clone() })], ErrorKind::InvalidField),
+        (vec![write(v1::DeleteRangeRequest { keyspace: "default".into(), ..all.clone() })], ErrorKind::InvalidField),
+        (vec![v1::KeyedItem { item, ..write(all.clone()) }], ErrorKind::InvalidField),
+        (vec![write(all); 501], ErrorKind::BatchTooLarge),
+    ] {
+        let transaction = v1::TransactRequest { writes, ..Default::default() };
+        assert_eq!(kind_of(cluster.kv(0).await.transact(transaction).await), expected);
+    }
+    assert_eq!(rows.delete_range(..).each_partition().await.unwrap(), 1);
 }
 
 mod real_clock {

@@ -41,7 +41,7 @@ fn batch(keyspace: &str, items: Vec<v1::BatchItem>) -> v1::BatchRequest {
 }
 
 fn transaction(keyspace: &str, items: Vec<v1::BatchItem>) -> v1::TransactRequest {
-    let write = |item| v1::KeyedItem { keyspace: keyspace.into(), item: Some(item) };
+    let write = |item| v1::KeyedItem { keyspace: keyspace.into(), item: Some(item), delete_range: None };
     v1::TransactRequest { writes: items.into_iter().map(write).collect(), ..Default::default() }
 }
 

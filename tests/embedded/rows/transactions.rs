@@ -293,7 +293,7 @@ async fn a_wrong_transaction_is_not_blamed_on_an_old_node() {
     let _time = virtual_time();
     let cluster = Cluster::start(1, 1).await;
     let op = v1::batch_item::Op::Put(v1::PutRequest { key: "a".into(), ..Default::default() });
-    let write = |op| v1::KeyedItem { keyspace: String::new(), item: Some(v1::BatchItem { op }) };
+    let write = |op| v1::KeyedItem { keyspace: String::new(), item: Some(v1::BatchItem { op }), delete_range: None };
     for writes in [vec![write(Some(op)); 2], vec![write(None)], Vec::new()] {
         let refused = cluster.kv(0).await.transact(v1::TransactRequest { writes, ..Default::default() }).await;
         assert_eq!(meridian::proto::error_of(&refused.unwrap_err()).kind(), ErrorKind::InvalidField);

@@ -14,6 +14,7 @@
 //! | `counters` | `coordination` | the first increment starts the TTL, and later ones keep it |
 //! | `recovery` | `recovered` | a recovery loses only writes that the chosen replica lacked |
 //! | `purges` | `partner`, `staging…` | a half-restored keyspace refuses calls, and a purge undoes no write elsewhere |
+//! | `deletions` | `cleared` | the deletion of a range is one write, and counts its rows |
 //! | `damage` | `damaged`, and the files of all | flipped bits and changed rows are found and repaired, and lose no write |
 //! | `etcd` | `_etcd`, `_etcd.a`, `_etcd.b` | replies and events agree with a model |
 //! | `etcd/locks` | `_etcd.locks` | a lock has one holder, and a cancelled call leaves no key |
@@ -27,6 +28,7 @@
 mod context;
 mod counters;
 pub(crate) mod damage;
+mod deletions;
 mod endings;
 pub(crate) mod etcd;
 pub(crate) mod leader_zones;
@@ -61,7 +63,7 @@ use tokio::task::JoinHandle;
 const SHARE: f64 = 0.25;
 
 /// Each of these must have happened in many runs together.
-pub(crate) const COUNTED: [&str; 46] = [
+pub(crate) const COUNTED: [&str; 48] = [
     "ttl/expired",
     "ttl/not-expired",
     "quota/refused",
@@ -89,6 +91,8 @@ pub(crate) const COUNTED: [&str; 46] = [
     "recovery/lost-writes",
     "purges/closed",
     "purges/done",
+    "deletions/across",
+    "deletions/counted",
     "damage/log",
     "damage/snapshot",
     "damage/memory",
@@ -130,6 +134,8 @@ pub(crate) struct Features {
     pub(crate) recovery: bool,
     /// Keyspaces that are restored, and purged beside transactions.
     pub(crate) purges: bool,
+    /// Deletions of a range beside puts and scans.
+    pub(crate) deletions: bool,
     /// Flipped bits in files, and changed rows.
     pub(crate) damage: bool,
     pub(crate) etcd: bool,
@@ -151,7 +157,7 @@ pub(crate) struct Features {
 
 impl Features {
     /// The ways to make a plan smaller.
-    pub(crate) const REMOVALS: [fn(&mut Self); 19] = [
+    pub(crate) const REMOVALS: [fn(&mut Self); 20] = [
         |features| features.ttl = false,
         |features| features.quota = false,
         |features| features.ordered_watch = false,
@@ -162,6 +168,7 @@ impl Features {
         |features| features.endings = false,
         |features| features.recovery = false,
         |features| features.purges = false,
+        |features| features.deletions = false,
         |features| features.damage = false,
         |features| features.etcd = false,
         |features| features.named_stores = false,
@@ -187,6 +194,7 @@ impl Features {
             endings: has("endings", SHARE),
             recovery: has("recovery", SHARE),
             purges: has("purges", SHARE),
+            deletions: has("deletions", SHARE),
             damage: has("damage", 1.5 * SHARE),
             etcd: has("etcd", 2.0 * SHARE),
             named_stores: has("named stores", 0.6),
@@ -216,6 +224,7 @@ pub(crate) struct Running {
     mirror: Arc<mirror::Seen>,
     recovery: Arc<recovery::Rows>,
     purges: Arc<purges::Seen>,
+    deletions: Arc<deletions::Seen>,
     damage: Arc<damage::Rows>,
     etcd: Vec<Arc<etcd::Clients>>,
     etcd_locks: Arc<etcd::locks::Seen>,
@@ -236,6 +245,7 @@ impl Running {
             mirror: Arc::default(),
             recovery: Arc::default(),
             purges: Arc::default(),
+            deletions: Arc::default(),
             damage: Arc::default(),
             etcd: Vec::new(),
             etcd_locks: Arc::default(),
@@ -255,6 +265,7 @@ impl Running {
             (ledger::KEYSPACE, features.ledger),
             (recovery::KEYSPACE, features.recovery),
             (purges::KEYSPACE, features.purges),
+            (deletions::KEYSPACE, features.deletions),
             (damage::KEYSPACE, features.damage),
             (locks::KEYSPACE, features.coordination),
             (endings::KEYSPACE, features.endings),
@@ -308,6 +319,7 @@ impl Running {
         }
         this.start_cancelled_calls().await;
         this.start_purges();
+        this.start_deletions();
         this.start_leader_zones();
         this.start_slow_readers().await;
         this.disturbing.extend(features.pressure.then(|| spawn(pressure::cause(Arc::clone(&this.context)))));
@@ -346,6 +358,16 @@ impl Running {
         if self.features.purges {
             self.working.push(spawn(purges::cause(Arc::clone(&self.context), Arc::clone(&self.purges))));
             self.working.push(spawn(purges::work(Arc::clone(&self.context), Arc::clone(&self.purges))));
+        }
+    }
+
+    fn start_deletions(&mut self) {
+        let context = || Arc::clone(&self.context);
+        let seen = || Arc::clone(&self.deletions);
+        if self.features.deletions {
+            self.working.push(spawn(deletions::put(context(), seen())));
+            self.working.push(spawn(deletions::delete(context(), seen())));
+            self.working.push(spawn(deletions::read(context(), seen())));
         }
     }
 
@@ -413,6 +435,9 @@ impl Running {
         }
         if self.features.purges {
             purges::check(&self.context, &self.purges).await;
+        }
+        if self.features.deletions {
+            deletions::check(&self.context, &self.deletions).await;
         }
         if self.features.leader_zones {
             leader_zones::check(&self.context).await;

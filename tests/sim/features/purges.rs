@@ -106,7 +106,8 @@ fn put(key: Bytes) -> v1::BatchItem {
 /// Writes one row of `name` and two of [`KEYSPACE`]. `is_anchor`: the log of `name` decides the outcome.
 async fn transact(context: &Context, seen: &Seen, n: u64, name: &str, is_anchor: bool) {
     let number = seen.sent.fetch_add(1, Relaxed);
-    let keyed = |keyspace: &str, key| v1::KeyedItem { keyspace: keyspace.to_owned(), item: Some(put(key)) };
+    let keyed =
+        |keyspace: &str, key| v1::KeyedItem { keyspace: keyspace.to_owned(), item: Some(put(key)), delete_range: None };
     let mut writes = Vec::from(keys_of(number).map(|key| keyed(KEYSPACE, key)));
     writes.insert(if is_anchor { 0 } else { 2 }, keyed(name, number.to_string().into()));
 

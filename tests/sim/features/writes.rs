@@ -126,8 +126,11 @@ fn transaction(write: &Write, value: &Bytes) -> Op {
     };
     let delete = |key: &Bytes| batch_item::Op::Delete(v1::DeleteRequest { key: key.clone(), ..Default::default() });
     let items = write.puts.iter().map(put).chain(write.deletes.iter().map(delete));
-    let writes =
-        items.map(|op| v1::KeyedItem { keyspace: KEYSPACE.into(), item: Some(v1::BatchItem { op: Some(op) }) });
+    let writes = items.map(|op| v1::KeyedItem {
+        keyspace: KEYSPACE.into(),
+        item: Some(v1::BatchItem { op: Some(op) }),
+        delete_range: None,
+    });
     let request = v1::TransactRequest { writes: writes.collect(), ..Default::default() };
     Op::Transact(op::Transact { request, ..Default::default() })
 }

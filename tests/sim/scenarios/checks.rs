@@ -41,7 +41,7 @@ fn write(key: String, value: Option<&'static str>) -> v1::KeyedItem {
         }
         None => batch_item::Op::Delete(v1::DeleteRequest { key: key.into(), ..Default::default() }),
     };
-    v1::KeyedItem { keyspace: "k".into(), item: Some(v1::BatchItem { op: Some(op) }) }
+    v1::KeyedItem { keyspace: "k".into(), item: Some(v1::BatchItem { op: Some(op) }), delete_range: None }
 }
 
 /// Returns whether the transaction was applied.

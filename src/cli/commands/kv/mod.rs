@@ -207,6 +207,9 @@ pub struct Del {
     /// Delete every row of the keyspace
     #[arg(long, conflicts_with_all = ["from", "to", "inclusive", "prefix"])]
     all: bool,
+    /// Delete in each partition by itself, for a range in more than 1,000 partitions. This is not atomic
+    #[arg(long, conflicts_with = "key")]
+    each_partition: bool,
     /// Skip the confirmation before a range is deleted. Scripts are never asked
     #[arg(short, long)]
     yes: bool,
@@ -429,7 +432,13 @@ async fn delete_range(
              deleted. If that is intended, {instead}"
         )));
     }
-    let request = v1::DeleteRangeRequest { keyspace: keyspace.clone(), range, all: true, ..Default::default() };
+    let request = v1::DeleteRangeRequest {
+        keyspace: keyspace.clone(),
+        range,
+        all: true,
+        each_partition: args.each_partition,
+        ..Default::default()
+    };
     let reply = remote.delete_range(request).await?;
     match output.format {
         Format::Json => {

@@ -78,7 +78,11 @@ impl Transact {
             check(key, Must::Version(version))?;
         }
         let mut write = |op| {
-            request.writes.push(v1::KeyedItem { keyspace: keyspace(), item: Some(v1::BatchItem { op: Some(op) }) })
+            request.writes.push(v1::KeyedItem {
+                keyspace: keyspace(),
+                item: Some(v1::BatchItem { op: Some(op) }),
+                delete_range: None,
+            })
         };
         for argument in &self.put {
             let (key, value) = pair("--put", argument)?;

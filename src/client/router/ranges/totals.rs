@@ -17,6 +17,7 @@ use bytes::Bytes;
 use futures_util::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use meridian_base::{
     error::{Error, ErrorKind, Outcome},
+    feature::Level,
     key::{Layout, Span},
 };
 use meridian_map::Map;
@@ -153,14 +154,41 @@ impl<C: Caller> Router<C> {
         Ok(Counted { total, parts })
     }
 
-    /// Deletes the rows of a range, in each partition separately.
+    /// Deletes the rows of a range, as a transaction if the request and the feature level allow that.
     pub(in crate::router) async fn delete_range(
         &self,
-        delete: v1::DeleteRangeRequest,
+        mut delete: v1::DeleteRangeRequest,
         steps: &Steps,
     ) -> Result<v1::DeleteRangeReply, Error> {
         query::check_deletion(&delete)?;
         let keyspace = self.keyspace(&delete.keyspace, steps.deadline()).await?;
+        if delete.each_partition || self.routing().map().feature_level() < Level::RANGE_DELETIONS {
+            return self.delete_in_each(keyspace, delete, steps).await;
+        }
+
+        let session = delete.session.take();
+        let keyspace = std::mem::take(&mut delete.keyspace);
+        let writes = vec![v1::KeyedItem { keyspace, item: None, delete_range: Some(Box::new(delete)) }];
+        let request = v1::TransactRequest { writes, session, ..Default::default() };
+        let reply = self.end_transaction(request, steps.deadline()).await?;
+
+        let deleted = reply.writes.first().and_then(|write| write.number).zip(reply.info);
+        let (deleted, info) = deleted.ok_or_else(|| outcome_unknown(mismatched()))?;
+        let mut infos = reply.parts;
+        match infos.first_mut() {
+            Some(first) => first.session_token = info.session_token,
+            None => infos.push(info),
+        }
+        Ok(v1::DeleteRangeReply { deleted: deleted.cast_unsigned(), infos, covered: None })
+    }
+
+    /// Deletes the rows of a range in each partition separately.
+    async fn delete_in_each(
+        &self,
+        keyspace: KeyspaceInfo,
+        delete: v1::DeleteRangeRequest,
+        steps: &Steps,
+    ) -> Result<v1::DeleteRangeReply, Error> {
         let whole = query::span_of_query(keyspace.kind, delete.range.as_ref(), &delete.prefix)?;
         let is_in_session_of_caller = delete.session.as_ref().is_some_and(|session| !session.client_id.is_empty());
         // In a session of the caller, all partitions get the same sequence, and the caller may repeat the request

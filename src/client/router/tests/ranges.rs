@@ -283,7 +283,7 @@ proptest! {
             let count = run(&router, count).await.unwrap();
             disturb();
             fake.state.lock().down.clear();
-            let delete = request::Op::DeleteRange(v1::DeleteRangeRequest { range, all: true, ..Default::default() });
+            let delete = request::Op::DeleteRange(v1::DeleteRangeRequest { range, ..in_each_partition() });
             let deleted = run(&router, delete).await.unwrap();
             let left = fake.state.lock().rows.len();
             (count, deleted, left)
@@ -293,6 +293,10 @@ proptest! {
         prop_assert_eq!((count.count, deleted.deleted), (inside, inside));
         prop_assert_eq!(left as u64, case.rows.len() as u64 - inside);
     }
+}
+
+fn in_each_partition() -> v1::DeleteRangeRequest {
+    v1::DeleteRangeRequest { all: true, each_partition: true, ..Default::default() }
 }
 
 fn rows(fake: &FakeCluster, keys: &[&'static str]) {
@@ -420,7 +424,7 @@ async fn a_range_delete_that_its_caller_repeats_after_a_split_is_applied_once() 
         rows(&fake, &["a1", "c1", "f1", "n1", "z1"]);
         let session =
             Some(v1::WriteSession { client_id: vec![9; 16].into(), opened: 7, sequence: 1, acknowledged_below: 1 });
-        let delete = request::Op::DeleteRange(v1::DeleteRangeRequest { session, all: true, ..Default::default() });
+        let delete = request::Op::DeleteRange(v1::DeleteRangeRequest { session, ..in_each_partition() });
         for _ in 0..2 {
             // A new router each time, as if the caller used another node.
             let router = Router::new(Arc::clone(&fake));
@@ -437,9 +441,7 @@ async fn a_range_delete_that_failed_in_one_partition_has_an_unknown_outcome() {
     let (router, fake) = ordered(&["b"]);
     rows(&fake, &["a1", "b1"]);
     fake.state.lock().no_quorum.insert(2);
-    let error = run(&router, request::Op::DeleteRange(v1::DeleteRangeRequest { all: true, ..Default::default() }))
-        .await
-        .unwrap_err();
+    let error = run(&router, request::Op::DeleteRange(in_each_partition())).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::NoQuorum);
     assert_eq!(error.outcome, Some(meridian_base::error::Outcome::Unknown));
     assert!(error.metadata.iter().any(|(name, value)| name == "deleted_at_least" && value == "1"), "{error:?}");

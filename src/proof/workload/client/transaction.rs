@@ -227,7 +227,7 @@ impl Client {
         let value = [before, &[element.to_owned()]].concat().join(" ");
         let put = v1::PutRequest { key: Bytes::from(key.to_owned()), value: value.into(), ..Default::default() };
         let item = Some(v1::BatchItem { op: Some(batch_item::Op::Put(put)) });
-        v1::KeyedItem { keyspace: self.settings.keyspace.clone(), item }
+        v1::KeyedItem { keyspace: self.settings.keyspace.clone(), item, delete_range: None }
     }
 }
 

@@ -88,8 +88,11 @@ async fn transact(
     ranges: Vec<v1::RangeCheck>,
     writes: [batch_item::Op; 2],
 ) -> Option<v1::TransactReply> {
-    let writes =
-        writes.map(|op| v1::KeyedItem { keyspace: KEYSPACE.into(), item: Some(v1::BatchItem { op: Some(op) }) });
+    let writes = writes.map(|op| v1::KeyedItem {
+        keyspace: KEYSPACE.into(),
+        item: Some(v1::BatchItem { op: Some(op) }),
+        delete_range: None,
+    });
     let request = v1::TransactRequest { ranges, writes: writes.into(), ..Default::default() };
     match context.send(n, Op::Transact(op::Transact { request, ..Default::default() })).await.ok()? {
         Answer::Transact(reply) => Some(*reply),
