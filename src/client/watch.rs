@@ -3,6 +3,7 @@
 use super::{
     Client, Error, Keyspace, Row,
     keys::{IntoBytes, IntoRange, KeyType, RawKeys, empty},
+    progress::watch::behind,
     router::WatchBatch,
 };
 use bytes::Bytes;
@@ -106,12 +107,17 @@ impl<K: KeyType> Watch<K> {
         self
     }
 
-    /// Returns the changes of all partitions in the order of their versions, so those of a transaction follow each other.
-    /// [`Events::next_group`] returns them together.
-    ///
-    /// No event comes while one of the watched partitions has no quorum.
+    /// Returns the first event of a transaction only when all its events have arrived, however many they are. Without this,
+    /// that holds up to 8 MiB, which bounds the memory of the watch.
     pub fn ordered(mut self) -> Self {
         self.request.ordered = true;
+        self
+    }
+
+    /// Returns the changes of each partition as they come, also while another partition has no quorum. Only the changes of
+    /// one key keep their order, and those of a transaction can come apart.
+    pub fn unordered(mut self) -> Self {
+        self.request.unordered = true;
         self
     }
 
@@ -123,7 +129,7 @@ impl<K: KeyType> Watch<K> {
         v1::WatchRowsRequest { keyspace: self.keyspace.name(), ..self.request }
     }
 
-    /// Returns the changes one after the other, without an end. For each key they are in order, and none is missing or
+    /// Returns the changes one after the other, without an end. They come in the order of their versions, and none is missing or
     /// comes twice, whatever happens to partitions and nodes.
     ///
     /// Short outages only delay events. After an error, you may go on taking events: the watch continues at the same
@@ -191,27 +197,44 @@ impl<K: KeyType> Events<K> {
     /// Returns the next event if it has come already.
     pub fn next_ready(&mut self) -> Option<Result<Event<K>, Error>> {
         let change = self.left.pop_front()?;
-        self.seen = Some(v1::ChangesPosition { version: change.version, key: Some(change.key.clone()) });
+        self.seen = Some(behind(&change));
         Some(Event::of_pb(change))
     }
 
-    /// Waits for the next event, and returns it with those behind it that have the same version. In an
-    /// [ordered](Watch::ordered) watch, these are all changes that a transaction has made to the watched rows; rarely, those
+    /// Waits for the next event, and returns it with those behind it that have the same version. Unless the watch is
+    /// [unordered](Watch::unordered), these are all changes that a transaction has made to the watched rows; rarely, those
     /// of several transactions. It can be cancelled at any time.
     ///
     /// # Errors
     /// As the stream itself.
     pub async fn next_group(&mut self) -> Result<Vec<Event<K>>, Error> {
-        self.ready().await?;
+        self.group_ready().await?;
         self.next_ready_group()
     }
 
-    /// As [`Self::next_group`], without waiting: empty if no event has come yet.
+    /// As [`Self::ready`], for [`Self::next_ready_group`].
+    ///
+    /// # Errors
+    /// As the stream itself.
+    pub async fn group_ready(&mut self) -> Result<(), Error> {
+        while !self.has_group() {
+            poll_fn(|context| self.poll_batch(context)).await?;
+        }
+        Ok(())
+    }
+
+    /// Whether all events with the version of the next one have come.
+    fn has_group(&self) -> bool {
+        let (Some(first), Some(last)) = (self.left.front(), self.left.back()) else { return false };
+        first.version != last.version || self.batch.as_ref().is_some_and(|batch| !batch.is_within_group)
+    }
+
+    /// As [`Self::next_group`], without waiting: empty if the next group has not come yet.
     ///
     /// # Errors
     /// `KEY_OUT_OF_DOMAIN` if the keyspace has keys of the other kind.
     pub fn next_ready_group(&mut self) -> Result<Vec<Event<K>>, Error> {
-        let version = self.left.front().map(|change| change.version);
+        let version = self.left.front().filter(|_| self.has_group()).map(|change| change.version);
         let count = self.left.iter().take_while(|change| Some(change.version) == version).count();
         std::iter::from_fn(|| self.next_ready()).take(count).collect()
     }
@@ -233,8 +256,12 @@ impl<K: KeyType> Events<K> {
             unreachable!("a watch has no end");
         };
         Poll::Ready(batch.map(|mut batch| {
-            self.left = std::mem::take(&mut batch.changes).into();
-            self.seen = batch.before.take();
+            if self.left.is_empty() {
+                self.left = std::mem::take(&mut batch.changes).into();
+                self.seen = batch.before.take();
+            } else {
+                self.left.extend(std::mem::take(&mut batch.changes));
+            }
             self.batch = Some(batch);
         }))
     }

@@ -5,6 +5,7 @@
 //! | the way of a request, from its arrival to the answer | [`responder`], which has an overview |
 //! | how requests of many connections come to be executed together | [`collector`] |
 //! | reads, scans and watches of one partition | `reads`; `read_point` makes the replica fresh enough |
+//! | how watchers of the same rows share their work | [`shared_watches`] |
 //! | writes and transactions | `writes`; [`commits`] carries out those over several partitions |
 //! | leases, and the rows that expire with them | [`leases`] |
 //! | etcd's API | [`etcd`] |
@@ -26,6 +27,7 @@ mod reads;
 mod recorded;
 pub mod request_counts;
 pub mod responder;
+pub mod shared_watches;
 pub mod writes;
 
 pub use read_point::SharedCheck;

@@ -42,6 +42,7 @@ use super::{
     read_stats::ReadStats,
     reads::handover,
     request_counts::RequestCounts,
+    shared_watches::{StreamWatcher, WatchTopics},
 };
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -52,7 +53,7 @@ use meridian_base::{
 };
 use meridian_client::{
     query,
-    router::{Caller as _, Outgoing, Router, RowWatch},
+    router::{Caller as _, Outgoing, Router},
 };
 use meridian_env as env;
 use meridian_node::{Node, config::Limits};
@@ -90,6 +91,7 @@ pub struct Responder(Arc<Inner>);
 struct Inner {
     executor: Executor,
     router: Router<Forwarder>,
+    watches: Arc<WatchTopics>,
     leases: Arc<Leases>,
     etcd: Arc<Stores>,
     deadline_default: Duration,
@@ -108,7 +110,8 @@ impl Responder {
         });
         let (router, executor) = (leases.router.clone(), leases.router.caller().executor.clone());
         let etcd = Stores::start(Arc::clone(&executor.node));
-        let responder = Self(Arc::new(Inner { executor, router, leases, etcd, deadline_default }));
+        let responder =
+            Self(Arc::new(Inner { executor, router, watches: Arc::default(), leases, etcd, deadline_default }));
         let passed_on = ForwardedRequests(WeakResponder(Arc::downgrade(&responder.0)));
         let endpoint = responder.node().endpoint();
         endpoint.register(Kind::ClientRequest, Arc::new(passed_on));
@@ -317,8 +320,8 @@ impl Responder {
     }
 
     /// Begins to watch rows.
-    pub async fn watch(&self, request: v1::WatchRowsRequest) -> Result<RowWatch<Forwarder>, Error> {
-        self.0.router.watch(request).await
+    pub async fn watch(&self, request: v1::WatchRowsRequest) -> Result<StreamWatcher, Error> {
+        self.0.watches.watch(&self.0.router, request).await
     }
 
     /// Every page of a scan, one after the other, each within `page_deadline`. Each page is checked and counted like

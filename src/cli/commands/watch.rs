@@ -65,9 +65,12 @@ pub struct Watch {
     /// Print keys without values
     #[arg(long)]
     keys_only: bool,
-    /// Print the changes of all partitions in the order of their versions, those of a transaction together
+    /// Print a transaction only when all its changes have arrived, also if they exceed 8 MiB
     #[arg(long)]
     ordered: bool,
+    /// Print the changes of each partition as they come, and not in the order of their versions
+    #[arg(long, conflicts_with = "ordered")]
+    unordered: bool,
     /// End after this many events
     #[arg(long, value_name = "EVENTS", value_parser = clap::value_parser!(u64).range(1..))]
     limit: Option<u64>,
@@ -97,6 +100,7 @@ impl Watch {
             previous: self.previous,
             keys_only: self.keys_only,
             ordered: self.ordered,
+            unordered: self.unordered,
             ..Default::default()
         })
     }
@@ -120,7 +124,7 @@ struct EventView {
     /// The value before the change, if it was asked for and there was one.
     #[serde(skip_serializing_if = "Option::is_none")]
     previous: Option<String>,
-    /// With `--ordered`: whether this is the last event with its version.
+    /// Without `--unordered`: whether this is the last event with its version.
     #[serde(skip_serializing_if = "Option::is_none")]
     last: Option<bool>,
     /// For `--from`: continues after this event.
@@ -228,7 +232,8 @@ impl Printed {
             for (index, change) in batch.changes.iter().enumerate() {
                 let position = ChangesPosition { version: change.version, key: Some(change.key.clone()) };
                 token = batch.token(Some(&position));
-                let is_last = batch.changes.get(index + 1).is_none_or(|next| next.version != change.version);
+                let is_last =
+                    batch.changes.get(index + 1).map_or(!batch.is_within_group, |next| next.version != change.version);
                 print(change, keys, args, (token.as_ref(), is_last), output)?;
                 left -= 1;
                 if left == 0 {
@@ -267,7 +272,7 @@ fn print(
             };
             let row = if has_value { RowView::new(keys, &row) } else { RowView::key_only(keys, &row) };
             let (previous, token) = (previous.map(|value| to_json(value)), token.map_or_else(String::new, |t| hex(t)));
-            output.json(&EventView { event, row, previous, last: args.ordered.then_some(is_last), token })
+            output.json(&EventView { event, row, previous, last: (!args.unordered).then_some(is_last), token })
         }
         Format::Plain => {
             let mut fields = vec![event.to_owned(), keys.tsv(&change.key)];

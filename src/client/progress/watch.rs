@@ -10,7 +10,7 @@
 //! | bytes | content |
 //! |---|---|
 //! | 1 | version |
-//! | 8 | hash of the keyspace, the watched keys, and whether the watch is ordered |
+//! | 8 | hash of the keyspace, the watched keys, and whether the request has `ordered`. A watch takes tokens with and without that |
 //! | 4 | number of cells |
 //! | for each | flags; 4 + n bytes for the first key, and for the key after the last one; 16 for the tokens; 8 for the version; 4 + n for the key in this version |
 //! | 4 | CRC-32 of all that |
@@ -43,9 +43,42 @@ pub(crate) fn complete(position: &ChangesPosition) -> Version {
     position.version.saturating_sub(position.key.is_some().into())
 }
 
+/// The position behind a change.
+pub(crate) fn behind(change: &RowChange) -> ChangesPosition {
+    ChangesPosition { version: change.version, key: Some(change.key.clone()) }
+}
+
+/// Whether a change comes after a position.
+pub(crate) fn follows(change: &RowChange, position: &ChangesPosition) -> bool {
+    (change.version, false, Some(&change.key)) > rank(position)
+}
+
 /// Orders positions.
 pub(crate) fn rank(position: &ChangesPosition) -> (Version, bool, Option<&Bytes>) {
     (position.version, position.key.is_none(), position.key.as_ref())
+}
+
+/// A position among changes that can be compared: by version, and then by key.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct WatchPosition {
+    version: Version,
+    is_behind_all_keys: bool,
+    key: Option<Bytes>,
+}
+
+impl WatchPosition {
+    /// The position behind a change.
+    #[must_use]
+    pub fn of_change(change: &RowChange) -> Self {
+        Self::from(&behind(change))
+    }
+}
+
+impl From<&ChangesPosition> for WatchPosition {
+    fn from(position: &ChangesPosition) -> Self {
+        let (version, is_behind_all_keys, key) = rank(position);
+        Self { version, is_behind_all_keys, key: key.cloned() }
+    }
 }
 
 #[derive(Clone, Debug)]
@@ -60,13 +93,13 @@ struct Cell {
 }
 
 impl Cell {
-    fn is_below(&self, version: Version) -> bool {
-        self.seen.as_ref().is_none_or(|seen| complete(seen) < version)
+    fn is_below(&self, position: &ChangesPosition) -> bool {
+        self.seen.as_ref().is_none_or(|seen| rank(seen) < rank(position))
     }
 
     /// Whether this is a change of the cell that was not seen yet.
     fn lacks(&self, change: &RowChange) -> bool {
-        self.seen.as_ref().is_none_or(|seen| (change.version, false, Some(&change.key)) > rank(seen))
+        self.seen.as_ref().is_none_or(|seen| follows(change, seen))
             && self.span.contains(&change.key)
             && (self.tokens == Tokens::ALL || self.tokens.contains(token(&change.key)))
     }
@@ -80,6 +113,8 @@ pub(crate) struct WatchProgress {
     whole: Span,
     /// An ordered watch can have a second question under way for a cell: see [`Self::parts_asked`].
     pub(crate) is_ordered: bool,
+    /// Whether the request has `ordered`. A node of 0.8 takes only tokens that say the same.
+    pub(crate) has_whole_groups: bool,
     cells: Vec<Cell>,
     /// Cells made so far: the next id.
     ids: u64,
@@ -89,14 +124,24 @@ impl WatchProgress {
     /// Begins to watch these keys.
     pub(crate) fn new(keyspace: KeyspaceId, layout: Layout, whole: Span) -> Self {
         let cell = Cell { id: 0, span: whole.clone(), tokens: Tokens::ALL, seen: None, asked: false };
-        Self { keyspace, layout, whole, is_ordered: false, cells: vec![cell], ids: 1 }
+        Self { keyspace, layout, whole, is_ordered: false, has_whole_groups: false, cells: vec![cell], ids: 1 }
     }
 
-    /// The same watch, with all keys at one position.
-    pub(crate) fn all_at(&self, position: ChangesPosition) -> Self {
-        let mut all = Self { is_ordered: self.is_ordered, ..Self::new(self.keyspace, self.layout, self.whole.clone()) };
-        all.cells[0].seen = Some(position);
-        all
+    /// The same watch, with all keys at a position. Those that are further on stay there.
+    pub(crate) fn raised_to(&self, position: &ChangesPosition) -> Self {
+        let mut raised = self.clone();
+        if !self.passes(position) {
+            raised.cells = Self::new(self.keyspace, self.layout, self.whole.clone()).cells;
+        }
+        for cell in raised.cells.iter_mut().filter(|cell| cell.is_below(position)) {
+            cell.seen = Some(position.clone());
+        }
+        raised
+    }
+
+    /// Whether some keys are beyond a position.
+    pub(crate) fn passes(&self, position: &ChangesPosition) -> bool {
+        self.positions().any(|seen| rank(seen) > rank(position))
     }
 
     /// The number of cells.
@@ -109,13 +154,19 @@ impl WatchProgress {
         self.cells.iter().filter_map(|cell| cell.seen.as_ref())
     }
 
+    /// The position up to which the changes of all keys were seen.
+    pub(crate) fn lowest(&self) -> ChangesPosition {
+        let lowest = self.positions().min_by(|one, other| rank(one).cmp(&rank(other)));
+        lowest.filter(|_| self.has_begun()).cloned().unwrap_or(after(0))
+    }
+
     /// The version up to which the changes of all keys were seen.
     pub(crate) fn resolved(&self) -> Version {
         self.cells.iter().map(|cell| cell.seen.as_ref().map_or(0, complete)).min().unwrap_or(0)
     }
 
     /// The parts for which an answer is awaited, and of which not all changes up to `below` were seen.
-    pub(crate) fn parts_asked(&self, below: Version) -> Vec<(Part, Option<ChangesPosition>)> {
+    pub(crate) fn parts_asked(&self, below: &ChangesPosition) -> Vec<(Part, Option<ChangesPosition>)> {
         let behind = self.cells.iter().enumerate().filter(|(_, cell)| cell.asked && cell.is_below(below));
         behind.map(|(index, _)| self.part(index)).collect()
     }
@@ -138,7 +189,7 @@ impl WatchProgress {
     /// for. Parts of which all changes up to `below` were seen are left out.
     pub(crate) fn next_part(
         &mut self,
-        below: Version,
+        below: &ChangesPosition,
         bounds: impl Fn(&Edge) -> Option<Span>,
     ) -> Option<(Part, Option<ChangesPosition>)> {
         let has_begun = self.has_begun();
@@ -288,7 +339,7 @@ impl WatchProgress {
         true
     }
 
-    fn hash(&self) -> u64 {
+    fn hash(&self, has_whole_groups: bool) -> u64 {
         let mut hash = Sha256::new();
         hash.update(self.keyspace.0.to_be_bytes());
         hash.update((self.whole.start.len() as u64).to_be_bytes());
@@ -297,7 +348,7 @@ impl WatchProgress {
             hash.update([1]);
             hash.update(end);
         }
-        if self.is_ordered {
+        if has_whole_groups {
             hash.update("ordered");
         }
         first_u64(&hash.finalize())
@@ -312,7 +363,7 @@ impl WatchProgress {
         }
         let mut token = BytesMut::new();
         token.put_u8(VERSION);
-        token.put_u64(self.hash());
+        token.put_u64(self.hash(self.has_whole_groups));
         token.put_u32(u32::try_from(cells.len()).expect("there are fewer partitions than that"));
         for (cell, seen) in cells {
             let flag = |set: bool, flag: u8| if set { flag } else { 0 };
@@ -359,8 +410,8 @@ impl WatchProgress {
         if rest.try_get_u8().map_err(|_| SHORT)? != VERSION {
             return Err("comes from another version of Meridian");
         }
-        if rest.try_get_u64().map_err(|_| SHORT)? != self.hash() {
-            return Err("belongs to other keys or another keyspace, or only one of the two watches is ordered");
+        if ![self.hash(false), self.hash(true)].contains(&rest.try_get_u64().map_err(|_| SHORT)?) {
+            return Err("belongs to other keys or another keyspace");
         }
         let count = rest.try_get_u32().map_err(|_| SHORT)?;
         let mut cells = Vec::new();
@@ -430,7 +481,7 @@ mod tests {
 
     impl WatchProgress {
         fn ask(&mut self, bounds: impl Fn(&Edge) -> Option<Span>) -> Option<(Part, Option<ChangesPosition>)> {
-            self.next_part(Version::MAX, bounds)
+            self.next_part(&at(Version::MAX), bounds)
         }
     }
 
@@ -508,9 +559,9 @@ mod tests {
     #[test]
     fn the_later_of_two_answers_brings_no_change_twice() {
         let mut watch = WatchProgress { is_ordered: true, ..begun() };
-        let (part, _) = watch.next_part(6, |_| None).unwrap();
-        assert_eq!(watch.next_part(6, |_| None), None, "the others have reached 6");
-        assert_eq!(watch.parts_asked(9), [(part.clone(), Some(at(5)))]);
+        let (part, _) = watch.next_part(&at(6), |_| None).unwrap();
+        assert_eq!(watch.next_part(&at(6), |_| None), None, "the others have reached 6");
+        assert_eq!(watch.parts_asked(&at(9)), [(part.clone(), Some(at(5)))]);
         let change = |version, key: &'static str| RowChange { key: key.into(), version, ..Default::default() };
         // The partition was split at `f` between the two answers.
         let (within, left) = (ChangesPosition { version: 8, key: Some("c".into()) }, all_keys(span("a", Some("f"))));
@@ -520,6 +571,13 @@ mod tests {
         assert_eq!(changes, [change(8, "d")], "g belongs to another cell now");
         watch.add_answer(part.cell, &left, at(7), &mut Vec::new(), |_| None).unwrap();
         assert_eq!(watch.positions().map(complete).collect::<Vec<_>>(), [9, 5, 6, 7]);
+    }
+
+    #[test]
+    fn raising_a_watch_moves_no_cell_back() {
+        let versions = |watch: WatchProgress| watch.positions().map(complete).collect::<Vec<_>>();
+        assert_eq!(versions(begun().raised_to(&at(6))), [6, 6, 7]);
+        assert_eq!(versions(begun().raised_to(&at(7))), [7]);
     }
 
     #[test]

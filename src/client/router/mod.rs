@@ -51,6 +51,7 @@ mod verify;
 mod watch;
 mod write_sessions;
 
+pub use crate::progress::watch::WatchPosition;
 pub use attempts::PARTICIPANT_FACT;
 pub use caller::{Awaited, Outgoing};
 pub use caller::{Caller, Question};

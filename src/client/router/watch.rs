@@ -5,14 +5,14 @@
 //! any other replica if the leader does not. The watcher alone knows what it has seen ([`WatchProgress`]), so nodes keep
 //! no state for it between two questions.
 //!
-//! An ordered watch passes the changes through an [`Order`]. When changes wait there, it asks the partitions that are behind
+//! A watch is ordered, unless its request says otherwise. It passes the changes through an [`Order`]. When changes wait there, it asks the partitions that are behind
 //! to reach their version. A question cannot be taken back, so a partition at which one waits gets a second question.
 
 use super::{KeyspaceInfo, REFRESH_MAX, Router, caller::Caller, mismatched};
 use crate::{
     progress::{
         range::{Coverage, Part},
-        watch::{WatchProgress, after, complete, rank},
+        watch::{WatchPosition, WatchProgress, after, complete, rank},
         watch_order::Order,
     },
     query,
@@ -21,7 +21,7 @@ use bytes::Bytes;
 use futures_util::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use meridian_base::{
     error::{Error, ErrorKind},
-    key::{Layout, Version, hex},
+    key::{KeyspaceId, Layout, Version, hex},
 };
 use meridian_env as env;
 use meridian_map::Map;
@@ -31,6 +31,7 @@ use meridian_proto::{
 };
 use std::{
     collections::{BTreeMap, BTreeSet},
+    sync::Arc,
     time::Duration,
 };
 use tokio::time::{Instant, sleep, timeout_at};
@@ -57,10 +58,11 @@ const OTHERS_WITHIN: Duration = Duration::from_millis(10);
 const BYTES_ENOUGH: usize = 1 << 20;
 /// Most time to find the keyspace.
 const BEGIN_DEADLINE: Duration = Duration::from_secs(5);
-/// Least time between two versions that an ordered watch wants. Each costs every quiet partition an entry in its log.
-const WANT_EVERY: Duration = Duration::from_millis(20);
-/// The same for each watched partition. So one watch causes at most 500 entries per second.
+/// Mean time between two versions that an ordered watch wants, for each watched partition. Each costs every quiet partition an
+/// entry in its log. So one watch causes at most 500 entries per second.
 const WANT_EVERY_PER_CELL: Duration = Duration::from_millis(2);
+/// A watch saves up this much of that time, so that the events of a short burst do not wait.
+const WANT_SAVED_MAX: Duration = Duration::from_secs(1);
 
 /// Name of the fact with the oldest token that still works, in hexadecimal.
 pub const OLDEST_TOKEN_FACT: &str = "oldest_token";
@@ -81,6 +83,8 @@ pub struct RowWatch<C: Caller> {
     keyspace: KeyspaceInfo,
     request: v1::WatchRowsRequest,
     progress: WatchProgress,
+    /// What the token of the request had seen. No later token goes back behind it.
+    resumed: Arc<WatchProgress>,
     questions: FuturesUnordered<BoxFuture<'static, CellAnswer>>,
     /// When the last batch was returned; `None` before the first.
     returned_at: Option<Instant>,
@@ -113,18 +117,33 @@ pub struct WatchBatch {
     pub changes: Vec<v1::RowChange>,
     /// In an ordered watch: all changes up to this version were returned now.
     pub resolved: Version,
+    /// The position behind the batch, if it is the same for all keys.
+    pub end: Option<WatchPosition>,
+    /// Whether the next batch has more changes with the version of the last one.
+    pub is_within_group: bool,
     /// The position before them.
     pub(crate) before: Option<ChangesPosition>,
     progress: WatchProgress,
-    /// The cell whose changes these are.
-    cell: usize,
+    source: BatchSource,
+}
+
+#[derive(Clone, Debug)]
+enum BatchSource {
+    /// The index of the cell whose changes these are.
+    Cell(usize),
+    /// They have passed the order of a watch that had [resumed](RowWatch::resumed) here.
+    Order(Arc<WatchProgress>),
 }
 
 impl WatchBatch {
     /// The token to continue after this position in the changes, or after all of them. `None` if the watch has not begun
     /// for all keys.
     pub fn token(&self, position: Option<&ChangesPosition>) -> Option<Bytes> {
-        self.progress.token(self.cell, position)
+        match (&self.source, position) {
+            (BatchSource::Cell(cell), _) => self.progress.token(*cell, position),
+            (BatchSource::Order(resumed), Some(position)) => resumed.raised_to(position).token(0, None),
+            (BatchSource::Order(_), None) => self.progress.token(0, None),
+        }
     }
 }
 
@@ -134,22 +153,29 @@ impl<C: Caller> Router<C> {
     /// # Errors
     /// `KEYSPACE_UNKNOWN`, `PAGE_TOKEN_INVALID`, and as for the range of a scan.
     pub async fn watch(&self, mut request: v1::WatchRowsRequest) -> Result<RowWatch<C>, Error> {
+        if request.ordered && request.unordered {
+            return Err(Error::field("unordered", "a watch cannot be both ordered and unordered"));
+        }
+
         let keyspace = self.keyspace(&request.keyspace, Instant::now() + BEGIN_DEADLINE).await?;
         let whole = query::span_of_query(keyspace.kind, request.range.as_ref(), &request.prefix)?;
         let mut progress = WatchProgress::new(keyspace.id, keyspace.layout, whole);
-        progress.is_ordered = request.ordered;
+        progress.is_ordered = !request.unordered;
+        progress.has_whole_groups = request.ordered;
         let token = std::mem::take(&mut request.token);
         if !token.is_empty() {
             progress.resume(&token)?;
         }
-        let lowest = progress.positions().min_by(|one, other| rank(one).cmp(&rank(other)));
-        let order = lowest.filter(|_| request.ordered).cloned().map(Order::new);
+
+        let has_order = progress.is_ordered && progress.has_begun();
+        let order = has_order.then(|| Order::new(progress.lowest(), request.ordered));
         let (router, questions) = (self.clone(), FuturesUnordered::new());
         let (failing, current, catching_up, waiting, asked_twice) = Default::default();
         Ok(RowWatch {
             router,
             keyspace,
             request,
+            resumed: Arc::new(progress.clone()),
             progress,
             questions,
             returned_at: None,
@@ -176,9 +202,9 @@ impl<C: Caller> Router<C> {
         until: Version,
     ) -> Result<RowWatch<C>, Error> {
         let mut watch = self.watch(v1::WatchRowsRequest { keyspace, ordered: true, ..Default::default() }).await?;
-        let mut order = Order::new(after(since));
+        let mut order = Order::new(after(since), true);
         (order.wanted, order.end) = (until, until);
-        (watch.progress, watch.order) = (watch.progress.all_at(after(since)), Some(order));
+        (watch.progress, watch.order) = (watch.progress.raised_to(&after(since)), Some(order));
         Ok(watch)
     }
 }
@@ -188,8 +214,18 @@ impl<C: Caller> Router<C> {
     pub(super) async fn watch_once(&self, watch: op::Watch, deadline: Instant) -> Result<v1::ScanReply, Error> {
         let op::Watch { keyspace, range, prefix, token, query, page_bytes: _ } = watch;
         let v1::ChangesQuery { previous, keys_only, .. } = query;
-        let request =
-            v1::WatchRowsRequest { keyspace, range, prefix, token, previous, keys_only, ..Default::default() };
+        // Nothing is kept between two requests, so no change can wait for its turn.
+        let unordered = true;
+        let request = v1::WatchRowsRequest {
+            keyspace,
+            range,
+            prefix,
+            token,
+            previous,
+            keys_only,
+            unordered,
+            ..Default::default()
+        };
         let is_new = request.token.is_empty();
         let mut watch = self.watch(request).await?;
         // The empty batch that says that the watch has begun.
@@ -227,6 +263,11 @@ impl<C: Caller> Router<C> {
 }
 
 impl<C: Caller> RowWatch<C> {
+    /// The keyspace that had the name of the request when the watch began.
+    pub const fn keyspace(&self) -> KeyspaceId {
+        self.keyspace.id
+    }
+
     /// Waits for the next changes. The first batch is empty: it comes when the watch has begun for all keys. Later ones
     /// can be empty, too, and bring a newer token. After a watch has continued, one comes at once: a program that watches
     /// for a few seconds at a time must not keep its old token while other rows of the partition change.
@@ -258,12 +299,13 @@ impl<C: Caller> RowWatch<C> {
     /// The batch that needs no further answer: the first one, or changes whose turn has come.
     fn ready(&mut self) -> Option<WatchBatch> {
         let is_first = self.returned_at.is_none();
-        if !self.request.ordered {
+        if self.request.unordered {
             return (is_first && self.progress.has_begun()).then(|| self.batch(Vec::new(), 0, None));
         }
         if self.order.is_none() && self.progress.has_begun() {
             // All keys begin at the same version. Otherwise the watch could get only a part of a transaction.
-            self.order = self.progress.positions().map(complete).max().map(after).map(Order::new);
+            let latest = self.progress.positions().map(complete).max();
+            self.order = latest.map(|version| Order::new(after(version), self.request.ordered));
         }
         let (resolved, order) = (self.progress.resolved(), self.order.as_mut()?);
         if is_first {
@@ -271,7 +313,7 @@ impl<C: Caller> RowWatch<C> {
             return (resolved >= complete(&order.returned)).then(|| self.batch(Vec::new(), 0, None));
         }
         let mut before = order.returned.clone();
-        let changes = order.take(resolved);
+        let changes = order.take(&self.progress.lowest());
         // The position of a watch that was quiet for long would make a token that is too old.
         if let Some(first) = changes.first().filter(|first| first.version > before.version) {
             before = after(first.version - 1);
@@ -287,7 +329,8 @@ impl<C: Caller> RowWatch<C> {
             return Some(self.want_at);
         }
         order.wanted = wanted;
-        self.want_at = now + WANT_EVERY.max(WANT_EVERY_PER_CELL * self.progress.positions().count() as u32);
+        let saved_since = now.checked_sub(WANT_SAVED_MAX).map_or(self.want_at, |oldest| oldest.max(self.want_at));
+        self.want_at = saved_since + WANT_EVERY_PER_CELL * self.progress.len() as u32;
         None
     }
 
@@ -337,10 +380,16 @@ impl<C: Caller> RowWatch<C> {
         let resolved = self.order.as_ref().map_or(0, |order| complete(&order.returned));
         let progress = match &self.order {
             // The cells have seen more than was returned.
-            Some(order) if !order.is_empty() || !changes.is_empty() => self.progress.all_at(order.returned.clone()),
+            Some(order) if !order.is_empty() || !changes.is_empty() => self.resumed.raised_to(&order.returned),
             _ => self.progress.clone(),
         };
-        WatchBatch { changes, resolved, before, progress, cell }
+
+        let is_within_group = self.order.as_ref().is_some_and(Order::is_within_group);
+        let source =
+            if self.order.is_some() { BatchSource::Order(Arc::clone(&self.resumed)) } else { BatchSource::Cell(cell) };
+        let returned = self.order.as_ref().map(|order| &order.returned);
+        let end = returned.filter(|returned| !self.resumed.passes(returned)).map(WatchPosition::from);
+        WatchBatch { changes, resolved, end, is_within_group, before, progress, source }
     }
 
     /// Asks for every part for which no answer is awaited.
@@ -351,15 +400,16 @@ impl<C: Caller> RowWatch<C> {
         self.failing.retain(|cell, _| self.progress.has(*cell));
         self.current.retain(|cell| self.progress.has(*cell));
         let (wanted, enough) = match &self.order {
-            Some(order) => (order.wanted, order.enough(self.progress.resolved())),
-            None => (0, Version::MAX),
+            Some(order) => (order.wanted, order.enough(&self.progress.lowest())),
+            None => (0, after(Version::MAX)),
         };
-        for (part, seen) in self.progress.parts_asked(wanted.min(enough)) {
+        let needed = std::cmp::min_by(after(wanted), enough.clone(), |one, other| rank(one).cmp(&rank(other)));
+        for (part, seen) in self.progress.parts_asked(&needed) {
             if self.waiting.contains(&part.cell) && self.asked_twice.insert(part.cell) {
                 self.send(part, seen, (wanted, WAIT), true);
             }
         }
-        while let Some((part, seen)) = self.progress.next_part(enough, bounds) {
+        while let Some((part, seen)) = self.progress.next_part(&enough, bounds) {
             let is_current = self.current.contains(&part.cell);
             if !is_current {
                 self.catching_up.insert(part.cell);
@@ -370,7 +420,7 @@ impl<C: Caller> RowWatch<C> {
                 self.waiting.insert(part.cell);
                 (0, WAIT)
             } else {
-                // An ordered watch makes the partition reach the time 1, because a read would take 0 for the present.
+                // With `ordered`, the partition must reach the time 1, because a read at `resolved` would take 0 for the present.
                 (self.request.ordered.into(), Duration::ZERO)
             };
             self.send(part, seen, waits_for, false);
@@ -418,9 +468,9 @@ impl<C: Caller> RowWatch<C> {
         if error.kind() == ErrorKind::HistoryCompacted {
             let horizon = error.metadata.iter().find(|(name, _)| name == "horizon");
             let version = horizon.and_then(|(_, horizon)| horizon.parse().ok());
-            let token = version.map(after).and_then(|oldest| match self.request.ordered {
-                true => self.progress.all_at(oldest).token(0, None),
-                false => self.progress.token(self.progress.index(cell)?, Some(&oldest)),
+            let token = version.map(after).and_then(|oldest| match self.request.unordered {
+                false => self.resumed.raised_to(&oldest).token(0, None),
+                true => self.progress.token(self.progress.index(cell)?, Some(&oldest)),
             });
             return Err(match token {
                 Some(token) => error.with(OLDEST_TOKEN_FACT, hex(&token)),

@@ -1,24 +1,27 @@
 //! The method `Kv.WatchRows`: watches rows for programs that use plain gRPC.
 //!
-//! The node watches like the client library does, through the same router. A caller that reads slowly gets its changes
-//! later: nothing is queued for it, because the next question is only sent after the last reply was taken.
+//! The node watches like the client library does, through the same router, and [once](meridian_service::shared_watches) for all callers
+//! with the same request. A caller that reads slowly gets its changes later: the next question is only sent after a reply was taken.
 
 use crate::{
     Process,
     access::{Sender, outlet::Outgoing},
 };
 use bytes::Bytes;
-use futures_util::{Stream, StreamExt as _, stream};
+use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use meridian_base::error::Error;
 use meridian_proto::{
     op::{self, Op},
     v1,
 };
+use meridian_service::shared_watches::Delivery;
 use prost::Message as _;
 use std::sync::Arc;
 
 /// A part of a reply takes no further change once it has this many bytes.
 const PART_BYTES: usize = 256 << 10;
+/// Most bytes of a reply without parts, unless groups must be whole. Clients of gRPC take 4 MiB by default.
+const REPLY_BYTES_MAX: usize = 3 << 20;
 
 /// Watches rows, until the caller leaves or loses the right to read them.
 pub(crate) async fn watch_rows(
@@ -35,19 +38,19 @@ pub(crate) async fn watch_rows(
 
     // The response ends with the first error. The caller then continues with its last token.
     let replies = stream::try_unfold(watch, move |mut watch| async move {
-        let batch = watch.next().await?;
-        let token = batch.token(None).unwrap_or_default();
+        let Delivery { changes, of } = watch.next().await?;
         // As the time of a read, 0 would ask for the present.
-        let resolved = if ordered { batch.resolved.max(1) } else { 0 };
-        let reply = v1::WatchRowsReply { changes: batch.changes, token, ordered, resolved, more: false };
-        Ok::<_, Error>(Some((reply, watch)))
+        let resolved = if ordered { of.batch.resolved.max(1) } else { 0 };
+        let reply = v1::WatchRowsReply { changes, token: of.token.clone(), ordered, resolved, more: false };
+
+        let replies = match (parts, ordered) {
+            (true, _) => parts_of(reply),
+            (false, true) => vec![reply],
+            (false, false) => small_replies_of(reply, |position| of.batch.token(Some(position))),
+        };
+        Ok::<_, Error>(Some((stream::iter(replies).map(Ok), watch)))
     });
-    let messages = replies.flat_map(move |reply| {
-        stream::iter(match reply {
-            Ok(reply) if parts => parts_of(reply).into_iter().map(Ok).collect(),
-            whole => vec![whole],
-        })
-    });
+    let messages = replies.try_flatten();
     Ok(messages.map(move |message| {
         let message = process.outlet(&sender).pass_next(&read, message)?;
         Ok(message.encode(&process, |message| message.encode_to_vec().into()).into_pieces())
@@ -69,6 +72,28 @@ fn parts_of(mut reply: v1::WatchRowsReply) -> Vec<v1::WatchRowsReply> {
     }
     parts.push(reply);
     parts
+}
+
+/// Divides a reply into several that each have a token.
+fn small_replies_of(
+    mut reply: v1::WatchRowsReply,
+    token_at: impl Fn(&v1::ChangesPosition) -> Option<Bytes>,
+) -> Vec<v1::WatchRowsReply> {
+    let mut replies = Vec::new();
+    let mut bytes = 0;
+    for change in std::mem::take(&mut reply.changes) {
+        let size = prost::encoding::message::encoded_len(1, &change);
+        if let Some(last) = reply.changes.last().filter(|_| bytes + size > REPLY_BYTES_MAX) {
+            let token = token_at(&v1::ChangesPosition { version: last.version, key: Some(last.key.clone()) });
+            let changes = std::mem::take(&mut reply.changes);
+            replies.push(v1::WatchRowsReply { changes, token: token.unwrap_or_default(), ..Default::default() });
+            bytes = 0;
+        }
+        bytes += size;
+        reply.changes.push(change);
+    }
+    replies.push(reply);
+    replies
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! Ordered watches, and what builds on them: mirrors, and backups that follow changes.
 
 use crate::support::{Cluster, PATIENCE, eventually, put, text, virtual_time};
-use futures_util::FutureExt as _;
+use futures_util::{FutureExt as _, TryStreamExt as _};
 use meridian::{
     backup::{self, Connected, CreateOptions, FollowOptions, Report, Rows, Target, Timeline},
     client::{Client, Event, Events, Keyspace, Mirror, Row, Time},
@@ -47,7 +47,7 @@ async fn changes_come_by_version_past_quiet_partitions_a_split_and_a_dead_leader
     // One partition is ahead. The watch must not lose the writes that the others make before they catch up.
     let now = rows.put("a", "").await.unwrap().version;
     cluster.client().await.keyspace("three").get("z").at(Time::from_version(now + version_at(900))).await.unwrap();
-    let mut events = rows.watch(..).ordered().events();
+    let mut events = rows.watch(..).events();
     events.started().await.unwrap();
     let (writer, mut written, mut seen) = (cluster.client().await.keyspace("three"), Vec::new(), Vec::new());
     for round in 0..3 {
@@ -59,7 +59,7 @@ async fn changes_come_by_version_past_quiet_partitions_a_split_and_a_dead_leader
             client.admin().split_partition(request).await.unwrap();
         } else if round == 1 {
             cluster.kill_leader("three").await;
-            events = rows.watch(..).ordered().from(events.token().unwrap()).events();
+            events = rows.watch(..).from(events.token().unwrap()).events();
         }
         // The watch is one event behind.
         while seen.len() + usize::from(round < 2) < written.len() {
@@ -92,6 +92,67 @@ async fn a_transaction_of_several_pages_comes_together() {
     let mut rest = rows.watch(..).ordered().from(events.token().unwrap()).events();
     kv.put(put("two", "z", "")).await.unwrap();
     assert_eq!((group(&mut rest).await.len(), group(&mut rest).await.len()), (2, 1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_watch_goes_on_in_order_from_the_token_of_an_unordered_one_and_repeats_nothing() {
+    let _time = virtual_time();
+    let cluster = Cluster::start(1, 1).await;
+    cluster.create_split("two", &["m"], 1).await;
+    let rows = cluster.client().await.keyspace("two");
+    let mut events = rows.watch(..).unordered().events();
+    events.started().await.unwrap();
+    let mut written = Vec::new();
+    for key in ["a", "x", "b", "y", "c", "z"] {
+        written.push((rows.put(key, "").await.unwrap().version, key.into()));
+    }
+    written.sort();
+
+    // One partition gets ahead in the token.
+    let mut seen = Vec::new();
+    for _ in 0..2 {
+        seen.extend(group(&mut events).await.into_iter().map(|event| (event.version, event.key)));
+    }
+    written.retain(|write| !seen.contains(write));
+    assert!(written.iter().any(|write| *write < seen[1]));
+    for expected in written {
+        events = rows.watch(..).from(events.token().unwrap()).events();
+        let event = timeout(PATIENCE, events.try_next()).await.unwrap().unwrap().unwrap();
+        assert_eq!((event.version, event.key), expected);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_large_deletion_comes_by_key_in_small_replies_and_is_one_group() {
+    let _time = virtual_time();
+    let cluster = Cluster::start(1, 1).await;
+    cluster.create_split("two", &["12"], 1).await;
+    let (rows, mut kv) = (cluster.client().await.keyspace("two"), cluster.kv(0).await);
+    let keys: Vec<String> = (0..40).map(|number| format!("{number:02}")).collect();
+    for key in &keys {
+        rows.put(key, vec![0; 500_000]).await.unwrap();
+    }
+    let request = v1::WatchRowsRequest { keyspace: "two".into(), previous: true, ..Default::default() };
+    let mut token = kv.watch_rows(request.clone()).await.unwrap().into_inner().message().await.unwrap().unwrap().token;
+    let [mut events, mut groups] = [(); 2].map(|()| rows.watch(..).previous().from(token.clone()).events());
+    assert_eq!(rows.delete_range(..).await.unwrap(), 40);
+
+    assert_eq!(group(&mut groups).await.len(), 40);
+    events.ready().await.unwrap();
+    assert!(events.next_ready_group().unwrap().is_empty(), "the watch holds only a part of the group");
+    assert_eq!(events.next_ready().unwrap().unwrap().key, "00");
+
+    // The client takes 4 MiB at most. It continues from the token of each reply.
+    let mut seen = Vec::new();
+    while seen.len() < keys.len() {
+        let mut replies = kv.watch_rows(v1::WatchRowsRequest { token, ..request.clone() }).await.unwrap().into_inner();
+        let reply =
+            eventually("changes", async || replies.message().await.unwrap().filter(|reply| !reply.changes.is_empty()))
+                .await;
+        seen.extend(reply.changes.iter().map(|change| text(&change.key)));
+        token = reply.token;
+    }
+    assert_eq!(seen, keys);
 }
 
 #[tokio::test(start_paused = true)]

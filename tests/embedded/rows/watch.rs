@@ -300,6 +300,54 @@ async fn plain_grpc_clients_watch_through_any_node_and_continue_by_their_token()
     assert_eq!(refusal(kv.watch_rows(damaged).await).field, "token");
 }
 
+#[tokio::test(start_paused = true)]
+async fn watchers_of_the_same_rows_share_their_questions_and_one_that_stalls_loses_nothing() {
+    let _time = virtual_time();
+    let metrics = Metrics::of_this_test();
+    let cluster = Cluster::start(1, 1).await;
+    cluster.create_split("two", &["m"], 1).await;
+    let mut kv = cluster.kv(0).await;
+    let request = v1::WatchRowsRequest { keyspace: "two".into(), ..Default::default() };
+    let next_versions = async |replies: &mut tonic::Streaming<v1::WatchRowsReply>| {
+        let reply = timeout(PATIENCE, replies.message()).await.unwrap().unwrap().unwrap();
+        reply.changes.iter().map(|change| change.version).collect::<Vec<_>>()
+    };
+
+    // These never read during the writes. The values exceed the windows of their connections.
+    let mut stalled = Vec::new();
+    for _ in 0..3 {
+        stalled.push(cluster.kv(0).await.watch_rows(request.clone()).await.unwrap().into_inner());
+        assert!(next_versions(stalled.last_mut().unwrap()).await.is_empty());
+    }
+
+    // A new watcher comes before each of the first writes.
+    let mut watchers = Vec::new();
+    let mut written = Vec::new();
+    for round in 0..40 {
+        if round < 10 {
+            watchers.push(kv.watch_rows(request.clone()).await.unwrap().into_inner());
+            assert!(next_versions(&mut watchers[round]).await.is_empty());
+        }
+        let write = put("two", ["a", "z"][round % 2], &"x".repeat(200_000));
+        written.push(kv.put(write).await.unwrap().into_inner().version);
+        for replies in &mut watchers {
+            let got = eventually("an event", async || Some(next_versions(replies).await).filter(|got| !got.is_empty()));
+            assert_eq!(got.await, written[round..]);
+        }
+    }
+    let fetched = metrics.sum(meridian::telemetry::WATCH_CHANGES_TOTAL);
+    assert!((40.0..120.0).contains(&fetched), "13 watchers have fetched {fetched} changes");
+
+    for replies in &mut stalled {
+        let mut seen = Vec::new();
+        while seen.len() < written.len() {
+            seen.extend(next_versions(replies).await);
+        }
+        assert_eq!(seen, written);
+    }
+    assert!(metrics.sum(meridian::telemetry::WATCH_CHANGES_TOTAL) > fetched, "they have continued by themselves");
+}
+
 /// Whether an integer keyspace can be watched, and a range of it.
 #[tokio::test(start_paused = true)]
 async fn integer_keys_are_watched_as_integers() {

@@ -63,13 +63,14 @@ use tokio::task::JoinHandle;
 const SHARE: f64 = 0.25;
 
 /// Each of these must have happened in many runs together.
-pub(crate) const COUNTED: [&str; 48] = [
+pub(crate) const COUNTED: [&str; 49] = [
     "ttl/expired",
     "ttl/not-expired",
     "quota/refused",
     "quota/judged",
     "ordered/transactions",
     "ordered/continued",
+    "ordered/shared",
     "mirror/moments",
     "positions/offsets",
     "positions/groups",
@@ -220,7 +221,7 @@ pub(crate) struct Running {
     following: Vec<JoinHandle<()>>,
     writes: Arc<writes::Writes>,
     ttl: Arc<ttl::Rows>,
-    ordered: Arc<ordered::Seen>,
+    ordered: [Arc<ordered::Seen>; ordered::WATCHERS],
     mirror: Arc<mirror::Seen>,
     recovery: Arc<recovery::Rows>,
     purges: Arc<purges::Seen>,
@@ -241,7 +242,7 @@ impl Running {
             following: Vec::new(),
             writes: Arc::default(),
             ttl: Arc::default(),
-            ordered: Arc::default(),
+            ordered: Default::default(),
             mirror: Arc::default(),
             recovery: Arc::default(),
             purges: Arc::default(),
@@ -294,7 +295,8 @@ impl Running {
             this.working.push(spawn(quota::set(context())));
         }
         if features.ordered_watch {
-            this.following.push(spawn(ordered::watch(context(), Arc::clone(&this.ordered))));
+            let watch = |(number, seen)| spawn(ordered::watch(context(), Arc::clone(seen), number));
+            this.following.extend(this.ordered.iter().enumerate().map(watch));
         }
         if features.mirror {
             this.following.push(spawn(mirror::follow(context(), Arc::clone(&this.writes), Arc::clone(&this.mirror))));
@@ -392,8 +394,8 @@ impl Running {
         self.etcd.iter().for_each(|clients| clients.stop());
         join(&mut self.working).await;
         if is_healed {
-            if features.ordered_watch {
-                ordered::judge(context, &self.writes, &self.ordered).await;
+            for seen in self.ordered.iter().filter(|_| features.ordered_watch) {
+                ordered::judge(context, &self.writes, seen).await;
             }
             if features.mirror {
                 mirror::judge(context, &self.writes, &self.mirror).await;

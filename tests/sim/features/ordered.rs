@@ -1,4 +1,6 @@
-//! An ordered watch of the shared keyspace. Now and then it continues from its token, as a program does after a restart.
+//! Default watches of the shared keyspace. Now and then each continues from its token, as a program does after a restart.
+//!
+//! The first runs in the client library. The others run in one node, where they share their work.
 
 use super::{
     context::{Context, pause},
@@ -7,10 +9,14 @@ use super::{
 use crate::gateways::router;
 use bytes::Bytes;
 use meridian_base::error::{Error, ErrorKind};
+use meridian_client::router::WatchBatch;
 use meridian_proto::v1;
 use parking_lot::Mutex;
-use rand::{RngExt as _, rngs::StdRng};
+use rand::RngExt as _;
 use std::sync::Arc;
+use tokio::time::timeout_at;
+
+pub(super) const WATCHERS: usize = 3;
 
 /// The changes from a beginning without a token until `HISTORY_COMPACTED`, or until the end of the run.
 struct Stretch {
@@ -20,62 +26,107 @@ struct Stretch {
     changes: Vec<v1::RowChange>,
 }
 
-/// What the watch has returned.
+/// What a watch has returned.
 #[derive(Default)]
-pub(super) struct Seen(Mutex<Vec<Stretch>>);
+pub(super) struct Seen {
+    stretches: Mutex<Vec<Stretch>>,
+    token: Mutex<Bytes>,
+}
+
+impl Seen {
+    fn request(&self) -> v1::WatchRowsRequest {
+        v1::WatchRowsRequest { keyspace: KEYSPACE.into(), token: self.token.lock().clone(), ..Default::default() }
+    }
+
+    /// Takes the changes that the watcher has got of a batch.
+    fn add(&self, context: &Context, batch: &WatchBatch, changes: &[v1::RowChange]) {
+        let mut stretches = self.stretches.lock();
+        let earlier_token = std::mem::replace(&mut *self.token.lock(), batch.token(None).expect("the watch has begun"));
+        if earlier_token.is_empty() {
+            stretches.push(Stretch { after: batch.resolved, resolved: batch.resolved, changes: Vec::new() });
+        }
+
+        // This also finds a transaction whose changes come in two batches.
+        let stretch = stretches.last_mut().expect("the watch has begun");
+        let is_in_order = changes.is_sorted_by(|one, next| (one.version, &one.key) < (next.version, &next.key))
+            && changes.iter().all(|change| stretch.resolved < change.version && change.version <= batch.resolved);
+        if !is_in_order {
+            context.fail("ordered-out-of-order", format!("after {}: {changes:?} of {batch:?}", stretch.resolved));
+        }
+        stretch.resolved = stretch.resolved.max(batch.resolved);
+        stretch.changes.extend_from_slice(changes);
+    }
+}
 
 /// Watches until it is aborted.
-pub(super) async fn watch(context: Arc<Context>, seen: Arc<Seen>) {
-    let (rng, mut token) = (&mut context.stream("the ordered watch"), Bytes::new());
+pub(super) async fn watch(context: Arc<Context>, seen: Arc<Seen>, number: usize) {
+    let rng = &mut context.stream(&format!("ordered watch {number}"));
     loop {
         pause(rng, 50..500).await;
-        if !context.has_running_node() {
-            continue;
-        }
-        if let Err(error) = watch_for_a_while(&context, &seen, rng, &mut token).await {
-            context.world.note(format_args!("the ordered watch fails: {error}"));
-            if error.kind() == ErrorKind::HistoryCompacted {
+        let batches = rng.random_range(2..20);
+        let result = match context.world.awake().first() {
+            None => continue,
+            Some(_) if number == 0 => watch_in_library(&context, &seen, batches).await,
+            Some(n) => watch_in_node(&context, &seen, *n, batches).await,
+        };
+
+        match result {
+            Ok(()) => context.world.count("ordered/continued"),
+            Err(error) if error.kind() == ErrorKind::HistoryCompacted => {
                 context.world.count("ordered/compacted");
-                token.clear();
+                seen.token.lock().clear();
             }
+            Err(error) => context.world.note(format_args!("ordered watch {number} fails: {error}")),
         }
     }
 }
 
-async fn watch_for_a_while(context: &Context, seen: &Seen, rng: &mut StdRng, token: &mut Bytes) -> Result<(), Error> {
-    let request =
-        v1::WatchRowsRequest { keyspace: KEYSPACE.into(), ordered: true, token: token.clone(), ..Default::default() };
-    let mut watch = router(&context.world).await.watch(request).await?;
-    for _ in 0..rng.random_range(2..20) {
+async fn watch_in_library(context: &Context, seen: &Seen, batches: u32) -> Result<(), Error> {
+    let mut watch = router(&context.world).await.watch(seen.request()).await?;
+    for _ in 0..batches {
         let batch = watch.next().await?;
-        let mut stretches = seen.0.lock();
-        if token.is_empty() {
-            stretches.push(Stretch { after: batch.resolved, resolved: batch.resolved, changes: Vec::new() });
-        }
-        *token = batch.token(None).expect("the watch has begun");
-        let stretch = stretches.last_mut().expect("the watch has begun");
-        // This also finds a transaction whose changes come in two batches.
-        let is_in_order = batch.changes.is_sorted_by(|one, next| (one.version, &one.key) < (next.version, &next.key))
-            && batch.changes.iter().all(|change| stretch.resolved < change.version && change.version <= batch.resolved);
-        if !is_in_order {
-            context.fail("ordered-out-of-order", format!("after {}: {batch:?}", stretch.resolved));
-        }
-        stretch.resolved = stretch.resolved.max(batch.resolved);
-        stretch.changes.extend(batch.changes);
+        seen.add(context, &batch, &batch.changes);
     }
-    context.world.count("ordered/continued");
     Ok(())
+}
+
+async fn watch_in_node(context: &Context, seen: &Seen, n: u64, batches: u32) -> Result<(), Error> {
+    let Some(responder) = context.world.life(n).map(|life| life.responder.clone()) else { return Ok(()) };
+    let request = seen.request();
+    let watch = |_, deadline| async move {
+        let mut deliveries = Vec::new();
+        let follow = async {
+            let mut watcher = responder.watch(request).await?;
+            for _ in 0..batches {
+                deliveries.push(watcher.next().await?);
+            }
+            Ok(())
+        };
+        let result = timeout_at(deadline, follow).await.unwrap_or(Ok(()));
+        (deliveries, result)
+    };
+
+    // A crash loses the replies.
+    let Some((deliveries, result)) = context.on(n, watch).await else { return Ok(()) };
+    for delivery in deliveries {
+        seen.add(context, &delivery.of.batch, &delivery.changes);
+        // The batch of a watcher that is alone has given its changes away.
+        if !delivery.of.batch.changes.is_empty() {
+            context.world.count("ordered/shared");
+        }
+    }
+    result
 }
 
 /// Waits until the watch has the last write. Checks that it has returned all changes, and no others.
 pub(super) async fn judge(context: &Context, writes: &Writes, seen: &Seen) {
     let last = writes.last_version();
     let has_last = || async {
-        let resolved = seen.0.lock().last().map(|stretch| stretch.resolved);
+        let resolved = seen.stretches.lock().last().map(|stretch| stretch.resolved);
         (resolved >= Some(last)).then_some(()).ok_or_else(|| format!("it is at {resolved:?}, not {last}"))
     };
     context.demand("an ordered watch gets the last write", has_last).await;
-    let stretches = seen.0.lock();
+    let stretches = seen.stretches.lock();
     let changes = || stretches.iter().flat_map(|stretch| &stretch.changes);
     for put in changes().filter(|change| !change.removed) {
         writes
