@@ -13,6 +13,7 @@ type Range struct {
 	bounds              *pb.KeyRange
 	prefix, delimiter   string
 	isReverse, keysOnly bool
+	eachPartition       bool
 	limit               *uint64
 	offset              int
 	// These often come from a variable that is not set.
@@ -107,6 +108,10 @@ func (r Range) Offset(rows int) Range { r.offset = rows; return r }
 // An empty delimiter makes no groups.
 func (r Range) Delimiter(delimiter string) Range { r.delimiter = delimiter; return r }
 
+// EachPartition makes [Keyspace.DeleteRange] delete in each partition by itself, and so in any number of them. Readers can
+// see a part of the range, and an error can leave a part.
+func (r Range) EachPartition() Range { r.eachPartition = true; return r }
+
 // keyRange intersects the prefix with the bounds, because routing and transactions compare keys with bounds. Inverted bounds
 // stay, so that the node refuses them.
 func (r Range) keyRange() *pb.KeyRange {
@@ -145,6 +150,7 @@ type rangeUse int
 
 const (
 	forKeys rangeUse = iota
+	forDeletion
 	forTransaction
 	forScan
 )
@@ -161,7 +167,7 @@ func (r Range) check(c *Client, use rangeUse) *Error {
 	switch {
 	case r.bounds == nil:
 		return invalid("range", "make the range with All, Prefix, Between or From")
-	case r.limit != nil && (use == forKeys || *r.limit == 0):
+	case r.limit != nil && (use == forKeys || use == forDeletion || *r.limit == 0):
 		return invalid("limit", "a limit must be positive, and only scans and pages can have one")
 	case r.offset < 0:
 		return invalid("offset", "an offset must not be negative")
@@ -169,6 +175,8 @@ func (r Range) check(c *Client, use rangeUse) *Error {
 		return invalid("offset", "only scans and pages outside transactions can have an offset")
 	case r.delimiter != "" && use != forScan:
 		return invalid("delimiter", "only scans and pages outside transactions can have a delimiter")
+	case r.eachPartition && use != forDeletion:
+		return invalid("each_partition", "only a deletion can have EachPartition")
 	}
 	return nil
 }

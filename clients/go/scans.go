@@ -130,28 +130,3 @@ func (k Keyspace) count(c call, keys *pb.KeyRange, r *reading) (uint64, *Error) 
 	r.observe(reply.GetCount().GetReads()...)
 	return reply.GetCount().GetCount(), nil
 }
-
-// DeleteRange removes the rows of a range, and returns their number. It is atomic in each partition, but not across
-// partitions. Later reads in the sessions see it. Only [All] deletes all rows: an empty [Prefix] is an error.
-func (k Keyspace) DeleteRange(ctx context.Context, keys Range, sessions ...*Session) (uint64, error) {
-	c := k.begin(ctx, "deleteRange")
-	if err := keys.check(k.client, forKeys); err != nil {
-		return 0, c.end(err.with(NotApplied))
-	}
-	isOpen := keys.prefix == "" && keys.bounds.Upper == nil && len(keys.bounds.Lower.GetKey()) == 0
-	if keys.hasEmptyPrefix || isOpen && keys.hasEmptyBound {
-		return 0, c.end(invalid("range", "the prefix or the bound is empty; to delete all rows, use All").with(NotApplied))
-	}
-
-	deletion := &pb.DeleteRangeRequest{Keyspace: k.name, Range: keys.keyRange(), All: isOpen, Session: &pb.WriteSession{}}
-	request := &pb.Request{Op: &pb.Request_DeleteRange{DeleteRange: deletion}}
-	reply := &pb.Reply{}
-	err := c.write(&k.client.sessions, request, deletion.Session, firstRow{}, reply)
-	for _, info := range reply.GetDeleteRange().GetInfos() {
-		k.client.observe(nil, info.SessionToken)
-		for _, session := range sessions {
-			k.client.observe(session, info.SessionToken)
-		}
-	}
-	return reply.GetDeleteRange().GetDeleted(), c.end(err)
-}

@@ -59,6 +59,7 @@ type Txn struct {
 	// The places of the writes. The first `sorted` of them are in order.
 	places   []place
 	sorted   int
+	deleted  deletedRanges
 	required []*pb.RowCheck
 	session  *Session
 	// The write that leads the commit, and its rank.
@@ -254,15 +255,26 @@ func (t *Txn) send(request *pb.TransactRequest) (*pb.TransactReply, *Error) {
 		}
 		return reply.GetBatch().GetTransaction(), nil
 	}
-	batch.Keyspace = t.anchor.keyspace
-	reply, err := t.shared.writeAtomically(&t.shared.client.sessions, batch, t.anchor.key)
+	first := t.leadingRow()
+	batch.Keyspace = first.keyspace
+	reply, err := t.shared.writeAtomically(&t.shared.client.sessions, batch, first.key)
 	return reply.GetTransaction(), err
+}
+
+// leadingRow returns the row whose partition coordinates the commit. The deletion of a range may have dropped the anchor.
+func (t *Txn) leadingRow() place {
+	if _, isWritten := t.writes[t.anchor]; isWritten {
+		return t.anchor
+	} else if len(t.places) > 0 {
+		return t.places[0]
+	}
+	return place{t.deleted[0].Keyspace, string(t.deleted[0].Range.Lower.GetKey())}
 }
 
 func (t *Txn) commit(yields bool) *Error {
 	if t.err != nil {
 		return t.err
-	} else if len(t.writes) == 0 && len(t.required) == 0 {
+	} else if len(t.writes) == 0 && len(t.deleted) == 0 && len(t.required) == 0 {
 		return nil
 	}
 	slices.SortFunc(t.places, comparePlaces)
@@ -283,6 +295,7 @@ func (t *Txn) commit(yields bool) *Error {
 		}
 		request.Writes = slices.Insert(request.Writes, position, &pb.KeyedItem{Keyspace: at.keyspace, Item: w.item()})
 	}
+	request.Writes = append(request.Writes, t.deleted.items()...)
 	reply, err := t.send(request)
 	if err != nil {
 		return err
@@ -337,7 +350,7 @@ func (t *Txn) GetMany(k Keyspace, keys ...string) ([]*Row, error) {
 	missing := slices.DeleteFunc(slices.Clone(keys), func(key string) bool {
 		_, isRead := t.rows[place{k.name, key}]
 		_, isWritten := t.writes[place{k.name, key}]
-		return isRead || isWritten
+		return isRead || isWritten || t.deleted.has(place{k.name, key})
 	})
 	if len(missing) > 0 {
 		t.read(k, func() *Error { return t.fetchRows(k, missing) })
@@ -348,7 +361,7 @@ func (t *Txn) GetMany(k Keyspace, keys ...string) ([]*Row, error) {
 	rows := make([]*Row, len(keys))
 	for index, key := range keys {
 		w, isWritten := t.writes[place{k.name, key}]
-		if read := t.rows[place{k.name, key}]; read.isFound && !isWritten {
+		if read := t.rows[place{k.name, key}]; read.isFound && !isWritten && !t.deleted.has(place{k.name, key}) {
 			row := rowWithKey(key, &pb.Row{Value: bytes.Clone(read.value), Version: read.version, Expires: read.expires, Lease: read.lease})
 			rows[index] = &row
 		} else if w.isPut {
@@ -403,7 +416,18 @@ func (t *Txn) Scan(k Keyspace, keys Range) ([]Row, error) {
 		t.refuseIncremented(at)
 	}
 	rows := map[string]Row{}
-	if t.read(k, func() *Error { return t.fetchRange(k, keys, len(written), rows) }); t.err != nil {
+	for _, piece := range t.deleted.restOf(k.name, keys) {
+		// Each write can hide one row.
+		if keys.limit != nil {
+			if piece.limit = new(*keys.limit + uint64(len(written)) - uint64(len(rows))); *piece.limit == 0 {
+				break
+			}
+		}
+		if t.read(k, func() *Error { return t.fetchRange(k, piece, rows) }); t.err != nil {
+			break
+		}
+	}
+	if t.err != nil {
 		return nil, t.err
 	}
 	for _, at := range written {
@@ -423,16 +447,12 @@ func (t *Txn) Scan(k Keyspace, keys Range) ([]Row, error) {
 	return sorted, nil
 }
 
-// fetchRange adds the rows of a range to a map. It reads `spare` rows beyond the limit, which writes may hide.
-func (t *Txn) fetchRange(k Keyspace, keys Range, spare int, rows map[string]Row) *Error {
+// fetchRange adds the rows of a range to a map.
+func (t *Txn) fetchRange(k Keyspace, keys Range, rows map[string]Row) *Error {
 	s := k.newScanner(keys, nil)
 	defer s.release()
 	s.options.At = t.moment.pinnedAt
-	scan := &s.scan
-	scan.WithChecks = true
-	if keys.limit != nil {
-		scan.Limit = new(*keys.limit + uint64(spare))
-	}
+	s.scan.WithChecks = true
 	add := func(row Row) bool {
 		rows[row.Key] = row
 		return true

@@ -20,12 +20,16 @@ const (
 // WatchOption is an option of [Keyspace.Watch].
 type WatchOption func(*Watch)
 
-// After continues a watch after its token, which may come from a program in another language. Range and options must be
+// After continues a watch after its token, which may come from a program in another language. The range must be
 // the same. An empty token begins now.
 func After(token string) WatchOption { return func(w *Watch) { w.token = token } }
 
-// Ordered returns the changes of all partitions in the order of their versions, and never a part of a transaction.
+// Ordered returns all changes of a transaction in one batch, however many they are. Without it, that holds up to 8 MiB.
 func Ordered() WatchOption { return func(w *Watch) { w.request.Ordered = true } }
+
+// Unordered returns the changes of each partition as they come, also while another partition has no quorum. Only the
+// changes of one key keep their order, and those of a transaction can come apart.
+func Unordered() WatchOption { return func(w *Watch) { w.request.Unordered = true } }
 
 // WithPrevious asks for [Event.Previous].
 func WithPrevious() WatchOption { return func(w *Watch) { w.request.Previous = true } }
@@ -39,8 +43,8 @@ type Event struct {
 	Previous *Row
 }
 
-// Watch returns every change of some rows, once. It moves to another node by itself. gRPC holds up to 8 MiB for a
-// slow reader, and then the node waits. Only one goroutine may read it at a time.
+// Watch returns every change of some rows once, in the order of versions. It moves to another node by itself. gRPC holds
+// up to 8 MiB for a slow reader, and then the node waits. Only one goroutine may read it at a time.
 type Watch struct {
 	client  *Client
 	ctx     context.Context
@@ -49,7 +53,7 @@ type Watch struct {
 	token   string
 	// Nil until the stream is opened, and after an error.
 	stream *watchStream
-	// In an ordered watch: the last reply ends with this version.
+	// With [Ordered]: the last reply ends with this version.
 	resolved uint64
 	// The events of the last reply that Events has not returned yet.
 	rest []Event

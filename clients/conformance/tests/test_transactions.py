@@ -26,6 +26,38 @@ def test_a_transaction_reads_its_own_writes(program):
     assert program("scan", prefix="") == [["a2", "old"], ["a3", "2"], ["x", "3"]]
 
 
+def test_reads_leave_out_the_ranges_that_a_transaction_deletes(program):
+    old = ["a", "b1", "b2", "c", "n1", "n2", "x"]
+    program("batch", steps=[put(key, "old") for key in old])
+    steps = [step("get", "b1"), put("b3", "dropped"), step("increment", "n3", delta="1")]
+    steps += [step("deleteRange", prefix=prefix) for prefix in ("n", "b", "b2")]
+    steps += [put("b2", "new"), step("getMany", keys=["a", "b1", "b2", "b3", "n3"]), step("scan", prefix="")]
+    steps += [
+        step("scan", prefix="", limit=3),
+        step("scan", prefix="", limit=2, reverse=True),
+        step("scan", prefix="n"),
+    ]
+    steps += [step("increment", "n1", delta="7")]
+
+    left = [["a", "old"], ["b2", "new"], ["c", "old"], ["x", "old"]]
+    [seen] = program("transaction", steps=steps)
+    assert seen == ["old", ["old", None, "new", None, None], left, left[:3], [left[3], left[2]], []]
+    assert program("scan", prefix="") == sorted([*left, ["n1", "7"]])
+
+
+def test_a_row_that_comes_into_a_deleted_range_is_deleted_without_a_conflict(program):
+    steps = [step("deleteRange", prefix="n"), step("scan", prefix=""), interfere(put("n1", "1"))]
+    assert program("transaction", steps=steps) == [[[]]]
+    assert program("count", prefix="") == 0
+
+
+def test_a_deleted_range_stays_if_its_transaction_fails(program):
+    program("batch", steps=[put("a", "1"), put("x", "1")])
+    steps = [step("deleteRange", prefix="a"), step("requireAbsent", "x")]
+    assert program.fails("transaction", steps=steps).kind == "REQUIREMENT_FAILED"
+    assert program("count", prefix="") == 2
+
+
 def test_absent_rows_and_ranges_are_checked(program):
     assert program("transaction", steps=[step("get", "a"), interfere(put("a", "1")), put("x")]) == [[None], ["1"]]
     runs = program("transaction", steps=[step("scan", prefix="n"), interfere(put("n1", "1")), put("x")])

@@ -11,13 +11,13 @@ from runner.program import put, results, step
 
 
 def test_another_language_continues_a_watch(programs):
-    programs[0]("watch", name="w", prefix="", ordered=True)
+    programs[0]("watch", name="w", prefix="")
     for number, (program, successor) in enumerate(itertools.pairwise([*programs, programs[0]])):
         program("batch", steps=[put("a", str(number)), put("x", str(number))], atomic=True)
         batch = program("next", name="w")
         assert sorted(batch["events"]) == [["a", str(number)], ["x", str(number)]]
         program("delete", key="a")
-        successor("watch", name="w", prefix="", ordered=True, token=batch["token"])
+        successor("watch", name="w", prefix="", ordered=number % 2 == 1, token=batch["token"])
         assert successor("next", name="w")["events"] == [["a", None]]
 
 

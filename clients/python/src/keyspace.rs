@@ -294,10 +294,17 @@ impl Rows {
         })
     }
 
-    fn delete_range(&self, py: Python<'_>, range: Range<'_>, options: WriteOptions) -> PyResult<Py<PyAny>> {
+    fn delete_range(
+        &self,
+        py: Python<'_>,
+        range: Range<'_>,
+        each_partition: bool,
+        options: WriteOptions,
+    ) -> PyResult<Py<PyAny>> {
         let (open, range) = (self.opener(), self.kind.range(&range)?);
         self.core.get().run(py, Call::write(options.deadline), move |client, deadline| async move {
-            write_with!(open(&client)?.delete_range(range), options).deadline(deadline.left()).await
+            let delete = write_with!(open(&client)?.delete_range(range), options).deadline(deadline.left());
+            if each_partition { delete.each_partition().await } else { delete.await }
         })
     }
 

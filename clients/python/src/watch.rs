@@ -25,16 +25,16 @@ use std::{
 use tokio::{sync::Semaphore, time::timeout};
 
 /// What a watch follows: a range or a prefix; then a token to continue from, whether the row before each change is wanted,
-/// whether only keys are, and whether the changes are ordered.
+/// whether only keys are, and the options `ordered` and `unordered`.
 pub(crate) type WatchOptions<'py> =
-    (Range<'py>, Option<Bound<'py, PyAny>>, Option<Bound<'py, PyAny>>, bool, bool, bool);
+    (Range<'py>, Option<Bound<'py, PyAny>>, Option<Bound<'py, PyAny>>, bool, bool, bool, bool);
 
 /// Returns the function that makes the watch.
 pub(crate) fn prepare(
     kind: KeyKind,
     watch: WatchOptions<'_>,
 ) -> PyResult<impl FnOnce(&Keyspace) -> Watch + Clone + Send + Sync + use<>> {
-    let (range, prefix, token, previous, keys_only, ordered) = watch;
+    let (range, prefix, token, previous, keys_only, ordered, unordered) = watch;
     let range = kind.range(&range)?;
     let prefix = prefix.map(|prefix| to_prefix(&prefix)).transpose()?;
     let token = token.map(|token| to_bytes(&token)).transpose()?;
@@ -51,6 +51,9 @@ pub(crate) fn prepare(
         }
         if ordered {
             watch = watch.ordered();
+        }
+        if unordered {
+            watch = watch.unordered();
         }
         if keys_only { watch.keys_only() } else { watch }
     })
@@ -190,6 +193,11 @@ impl Changes {
     /// Waits until `take` has a change.
     fn ready(&self, py: Python<'_>, timeout: Option<Seconds>) -> PyResult<Py<PyAny>> {
         self.wait(py, timeout, |events, context| pin!(events.ready()).poll(context))
+    }
+
+    /// Waits until `take_group` has changes.
+    fn group_ready(&self, py: Python<'_>, timeout: Option<Seconds>) -> PyResult<Py<PyAny>> {
+        self.wait(py, timeout, |events, context| pin!(events.group_ready()).poll(context))
     }
 
     /// The next change, if it has come already, as a tuple: key, version, value, and the row before.

@@ -149,15 +149,15 @@ async def test_a_cancelled_wait_loses_no_event(async_rows: AsyncKeyspace[bytes])
     assert [event.key for event in seen] == [f"{n:03}".encode() for n in range(50)]
 
 
-def test_an_ordered_watch_returns_a_transaction_together(rows: Keyspace[bytes]) -> None:
-    watch = rows.watch_prefix("a", ordered=True)
+def test_a_watch_returns_a_transaction_together(rows: Keyspace[bytes]) -> None:
+    watch = rows.watch_prefix("a")
     watch.begin()
     assert watch.next_group(timeout=0) == []
     assert rows.batch().put("a1", "1").put("a2", "1").put("b", "1").write(atomic=True).applied
     rows.delete("a1")
     assert [[event.key for event in watch.next_group()] for _ in range(2)] == [[b"a1", b"a2"], [b"a1"]]
-    with pytest.raises(MeridianError, match="is ordered"):
-        rows.watch_prefix("a", token=watch.token).begin()
+    with pytest.raises(MeridianError, match="both ordered and unordered"):
+        rows.watch_prefix("a", ordered=True, unordered=True).begin()
 
 
 def test_a_mirror_follows_its_rows_until_it_is_closed(meridian_client: Client, numbers: Keyspace[int]) -> None:

@@ -24,7 +24,7 @@ export { Lease } from './lease.js';
 export { Lock, type LockOptions } from './lock.js';
 export type { LogRecord } from './log.js';
 export type { Bytes, CallOptions, Key } from './options.js';
-export type { ListOptions, Page, Range, ScanOptions } from './ranges.js';
+export type { DeletedRange, ListOptions, Page, Range, ScanOptions } from './ranges.js';
 export { type ReadOptions, Row, type RowJson, type Served } from './reads.js';
 export { Session } from './session.js';
 export { Transaction } from './transaction/transaction.js';

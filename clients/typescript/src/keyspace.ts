@@ -3,7 +3,18 @@ import { MeridianError } from './errors.js';
 import type { BatchItem } from './generated/meridian/v1/kv.js';
 import { Lock, type LockOptions } from './lock.js';
 import { type Bytes, COUNT, type CallOptions, FLAG, HEX, type Key, TIME, check, checkValue, keyOf } from './options.js';
-import { LIST, type ListOptions, type Page, RANGE, type Range, rangeOf, scanOf } from './ranges.js';
+import {
+  DELETED,
+  type DeletedRange,
+  LIST,
+  type ListOptions,
+  type Page,
+  RANGE,
+  type Range,
+  deletionOf,
+  rangeOf,
+  scanOf,
+} from './ranges.js';
 import { READ, type ReadOptions, Reading, Row } from './reads.js';
 import { ReadAhead } from './scan/read-ahead.js';
 import { Scanner } from './scan/scanner.js';
@@ -26,7 +37,6 @@ import {
 /** The most rows in one answer. */
 const PAGE_ROWS_MAX = 10_000;
 const SCAN = { ...LIST, ...READ };
-const isEmpty = (value: unknown): boolean => value === '' || (value instanceof Uint8Array && value.length === 0);
 
 /** The most writes of `writeEach` that are under way. */
 const WINDOW = 1000;
@@ -239,23 +249,18 @@ export class Keyspace {
   }
 
   /**
-   * Removes the rows of a range, and returns their number. It is atomic in each partition, but not across partitions.
-   * A range that has all keys needs `all: true`.
+   * Removes the rows of a range at one moment, and returns their number. A range that has all keys needs `all: true`.
+   *
+   * The range can lie in up to 1,000 partitions. With `eachPartition`, it can lie in any number, and each deletes by itself.
+   * Readers can then see a part of the range, and an error can leave a part.
    */
-  async deleteRange(options: Range & WriteOptions & { all?: boolean }): Promise<number> {
-    for (const [name, value] of Object.entries(options)) {
-      if (Object.hasOwn(RANGE, name) && (value === undefined || (name === 'prefix' && isEmpty(value)))) {
-        throw new TypeError(`${name} is undefined or empty; leave it out, and to delete all rows, pass all: true`);
-      }
-    }
-    check(options, { ...RANGE, ...WRITE, all: FLAG });
-
+  async deleteRange(options: DeletedRange & WriteOptions & { eachPartition?: boolean }): Promise<number> {
     const keyspace = this.name;
-    const range = rangeOf(options);
-    const { all = false } = options;
-    if (!range.lower?.key.length && !range.upper && !all) throw new TypeError('to delete all rows, pass all: true');
+    const deletion = deletionOf(keyspace, options, { ...DELETED, ...WRITE, eachPartition: FLAG });
+    deletion.eachPartition = options.eachPartition ?? false;
+
     const { deleteRange } = await this.#calls.run('deleteRange', keyspace, options, (plan) =>
-      this.#calls.write(plan, (session) => ({ deleteRange: { keyspace, range, all, session } })),
+      this.#calls.write(plan, (session) => ({ deleteRange: { ...deletion, session } })),
     );
     deleteRange!.infos.forEach((info) => observe(this.#calls.dialer, options.session, info));
     return Number(deleteRange!.deleted);

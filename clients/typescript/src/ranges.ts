@@ -1,6 +1,18 @@
-import { Order, ScanRequest } from './generated/meridian/v1/kv.js';
+import { DeleteRangeRequest, Order, ScanRequest } from './generated/meridian/v1/kv.js';
 import type { Bound, KeyRange } from './generated/meridian/v1/types.js';
-import { BYTES, type Bytes, COUNT, FLAG, KEY, type Key, OFFSET, type Rules, keyOf, warnOfEmpty } from './options.js';
+import {
+  BYTES,
+  type Bytes,
+  COUNT,
+  FLAG,
+  KEY,
+  type Key,
+  OFFSET,
+  type Rules,
+  check,
+  keyOf,
+  warnOfEmpty,
+} from './options.js';
 import type { Row } from './reads.js';
 
 /**
@@ -44,6 +56,12 @@ export interface ListOptions extends ScanOptions {
   delimiter?: Bytes;
 }
 
+/** The keys that a call deletes. */
+export interface DeletedRange extends Range {
+  /** Allows a range that has all keys. */
+  all?: boolean;
+}
+
 /** A part of a scan. */
 export interface Page {
   items: Row[];
@@ -52,6 +70,7 @@ export interface Page {
 }
 
 export const RANGE: Rules<Range> = { prefix: BYTES, key: KEY, from: KEY, after: KEY, to: KEY, through: KEY };
+export const DELETED: Rules<DeletedRange> = { ...RANGE, all: FLAG };
 export const SCAN: Rules<ScanOptions> = { ...RANGE, reverse: FLAG, limit: COUNT, keysOnly: FLAG };
 export const LIST: Rules<ListOptions> = { ...SCAN, offset: OFFSET, delimiter: BYTES };
 
@@ -101,6 +120,37 @@ export function rangeOf({ prefix, key, from, after, to, through }: Range): KeyRa
 export const contains = ({ lower, upper }: KeyRange, key: Buffer): boolean =>
   (!lower || lower.key.compare(key) < Number(lower.inclusive)) &&
   (!upper || key.compare(upper.key) < Number(upper.inclusive));
+
+const flipped = ({ key, inclusive }: Bound): Bound => ({ key, inclusive: !inclusive });
+
+/** Whether the bounds of a range exclude each other. */
+const hasNoKeys = (range: KeyRange): boolean => {
+  const { lower = { key: Buffer.alloc(0), inclusive: true }, upper } = range;
+  return upper !== undefined && lower.key.compare(upper.key) >= Number(lower.inclusive && upper.inclusive);
+};
+
+/** The keys of a range below and above another one. An inverted range stays, so that the node refuses it. */
+export function without(range: KeyRange, other: KeyRange): KeyRange[] {
+  if (isInverted(range) || hasNoKeys(other)) return [range];
+  const below = other.lower && { ...range, upper: tighter(range.upper, flipped(other.lower), -1) };
+  const above = other.upper && { ...range, lower: tighter(range.lower, flipped(other.upper), 1) };
+  return [below, above].filter((piece) => piece !== undefined).filter((piece) => !hasNoKeys(piece));
+}
+
+/** Checks the options of a deletion. An undefined bound or an empty prefix often comes from a variable that is not set. */
+export function deletionOf<T extends DeletedRange>(keyspace: string, options: T, rules: Rules<T>): DeleteRangeRequest {
+  for (const [name, value] of Object.entries(options)) {
+    if (Object.hasOwn(RANGE, name) && (value === undefined || (name === 'prefix' && isEmpty(options.prefix)))) {
+      throw new TypeError(`${name} is undefined or empty; leave it out, and to delete all rows, pass all: true`);
+    }
+  }
+  check(options, rules);
+
+  const range = rangeOf(options);
+  const { all = false } = options;
+  if (!range.lower?.key.length && !range.upper && !all) throw new TypeError('to delete all rows, pass all: true');
+  return DeleteRangeRequest.create({ keyspace, range, all });
+}
 
 export const scanOf = (options: ListOptions): ScanRequest =>
   ScanRequest.create({

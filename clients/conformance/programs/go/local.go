@@ -59,6 +59,8 @@ func (o *clusterOwner) use(r request) []string {
 		o.cluster.Kill(r.Node)
 	case "start":
 		o.cluster.Start(r.Node)
+	case "split":
+		o.cluster.Split("default", string(r.Key))
 	case "stop":
 		for _, cleanup := range slices.Backward(o.cleanups) {
 			cleanup()

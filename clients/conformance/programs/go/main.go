@@ -40,27 +40,27 @@ func (t *text) UnmarshalText(encoded []byte) error {
 }
 
 type request struct {
-	ID, Request, Size, Limit, Repeat, Offset, HoldAt      int
-	TimeoutMs, TTLMs, StalenessMs, BusyMs                 time.Duration
-	Op, Keyspace, Name, Session, Lease, Level, Token      string
-	TokenFile, CAFile, ClusterID, Client, Owner           string
-	Key, Value, Prefix, Delimiter                         text
-	IfValue, From, After, To, Through                     *text
-	At, IfVersion                                         uint64 `json:",string"`
-	Delta                                                 int64  `json:",string"`
-	IfAbsent, IfPresent, Atomic, Reverse, Ordered, Weaker bool
-	Snapshot, SeparateMoments                             bool
-	Addresses, Numbers                                    []string
-	Keys                                                  []text
-	Steps                                                 []request
-	CAPem, TLSName, Traceparent                           string
-	TokenCallback, OneConnection, Hashed, Sizes           bool
-	KeysOnly, ReturnPrevious, Previous, Always, Caught    bool
-	Replicas, Partitions                                  uint32
-	SplitAt                                               []text
-	Parts                                                 [4]string
-	Node                                                  int
-	JSON                                                  json.RawMessage
+	ID, Request, Size, Limit, Repeat, Offset, HoldAt                 int
+	TimeoutMs, TTLMs, StalenessMs, BusyMs                            time.Duration
+	Op, Keyspace, Name, Session, Lease, Level, Token                 string
+	TokenFile, CAFile, ClusterID, Client, Owner                      string
+	Key, Value, Prefix, Delimiter                                    text
+	IfValue, From, After, To, Through                                *text
+	At, IfVersion                                                    uint64 `json:",string"`
+	Delta                                                            int64  `json:",string"`
+	IfAbsent, IfPresent, Atomic, Reverse, Ordered, Unordered, Weaker bool
+	Snapshot, SeparateMoments                                        bool
+	Addresses, Numbers                                               []string
+	Keys                                                             []text
+	Steps                                                            []request
+	CAPem, TLSName, Traceparent                                      string
+	TokenCallback, OneConnection, Hashed, Sizes                      bool
+	KeysOnly, ReturnPrevious, Previous, Always, Caught               bool
+	Replicas, Partitions                                             uint32
+	SplitAt                                                          []text
+	Parts                                                            [4]string
+	Node                                                             int
+	JSON                                                             json.RawMessage
 }
 
 type object = map[string]any
@@ -320,6 +320,8 @@ func step(t *meridian.Txn, rows meridian.Keyspace, s request) (seen []any, err e
 		t.Put(rows, key, []byte(s.Value), s.writeOptions()...)
 	case "delete":
 		t.Delete(rows, key)
+	case "deleteRange":
+		t.DeleteRange(rows, s.keys())
 	case "require":
 		t.Require(named[*meridian.Lock](s.Name))
 	case "requireAbsent":
@@ -472,6 +474,8 @@ func runCall(ctx context.Context, client *meridian.Client, r request) (any, erro
 		return rows.Count(ctx, r.keys(), r.readOptions()...)
 	case "deleteRange":
 		return rows.DeleteRange(ctx, r.keys())
+	case "deleteInEach":
+		return rows.DeleteRange(ctx, r.keys().EachPartition())
 	case "clusterId":
 		return client.ClusterID(), nil
 	case "snapshot":
@@ -486,6 +490,9 @@ func runCall(ctx context.Context, client *meridian.Client, r request) (any, erro
 // watch returns a watch that outlasts its request.
 func watch(ctx context.Context, rows meridian.Keyspace, r request) (*meridian.Watch, error) {
 	options := []meridian.WatchOption{meridian.After(r.Token)}
+	if r.Unordered {
+		options = append(options, meridian.Unordered())
+	}
 	if r.Ordered {
 		options = append(options, meridian.Ordered())
 	}

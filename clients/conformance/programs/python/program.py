@@ -127,6 +127,8 @@ async def step(t, rows, s, seen):
             t.put(rows, s["key"], s["value"], **expiry_of(s))
         case "delete":
             t.delete(rows, s["key"])
+        case "deleteRange":
+            t.delete_prefix(rows, s["prefix"])
         case "require":
             t.require_lock(held[s["name"]])
         case "requireAbsent":
@@ -222,6 +224,8 @@ def use_test_cluster(r):
             held[Cluster].kill(r["node"])
         case "start":
             held[Cluster].start(r["node"])
+        case "split":
+            held[Cluster].split("default", r["key"])
         case "stop":
             held[Cluster].stop()
     return held[Cluster].addresses
@@ -301,6 +305,8 @@ async def run_call(client, r):
             return await count_text(rows, r["name"], r["parts"][0])
         case "deleteRange":
             return await rows.delete_prefix(prefix, **call)
+        case "deleteInEach":
+            return await rows.delete_prefix(prefix, each_partition=True, **call)
         case "createKeyspace":
             return await create_keyspace(client, r)
         case "keyspaces":
@@ -325,7 +331,7 @@ async def run_named(client, rows, r, name):
         case "sessionToken":
             return held[name].token.hex()
         case "watch":
-            flags = {"ordered": r.get("ordered", False), "previous": r.get("previous", False)}
+            flags = {flag: r.get(flag, False) for flag in ("ordered", "unordered", "previous")}
             held[name] = rows.watch_prefix(raw(r["prefix"]), token=token, **flags, **parts(r))
             await held[name].begin()
         case "next":

@@ -64,6 +64,7 @@ struct Request {
     reverse: bool,
     keys_only: bool,
     ordered: bool,
+    unordered: bool,
     weaker: bool,
     snapshot: bool,
     separate_moments: bool,
@@ -286,6 +287,7 @@ async fn step(t: &Transaction, rows: &Keyspace, s: &Request) -> Result<Option<Va
         "put" if s.ttl_ms > 0 => t.put_for(rows, key, raw(&s.value), Duration::from_millis(s.ttl_ms)),
         "put" => t.put(rows, key, raw(&s.value)),
         "delete" => t.delete(rows, key),
+        "deleteRange" => t.delete_range(rows, Prefix(raw(&s.prefix))),
         "require" => with(&s.name, |guard: &Arc<Guard>| t.require_lock(guard)),
         "requireAbsent" => t.require(rows, key, Expected::Absent),
         _ => drop(batch(rows, s).await?),
@@ -380,6 +382,7 @@ async fn use_test_cluster(r: &Request) -> std::io::Result<Value> {
     match (r.name.as_str(), cluster.as_mut()) {
         ("kill", Some(running)) => running.kill(r.node).await?,
         ("start", Some(running)) => running.start(r.node).await?,
+        ("split", Some(running)) => running.split("default", r.key.as_str()).await?,
         ("stop", _) => *cluster = None,
         _ => *cluster = Some(TestCluster::new(&[]).await?),
     }
@@ -480,6 +483,7 @@ async fn run_call(client: Client, r: &Request) -> Answer {
         "page" => page(&rows, r).await?,
         "count" => count(&rows, r).await?,
         "deleteRange" => json!(with_options!(rows.delete_range(range), r).await?),
+        "deleteInEach" => json!(with_options!(rows.delete_range(range), r).each_partition().await?),
         "clusterId" => json!(client.cluster_id()),
         "snapshot" => json!(client.snapshot([&r.keyspace]).await?.time().version().to_string()),
         _ => run_named(&client, &rows, r).await?,
@@ -497,6 +501,7 @@ async fn run_named(client: &Client, rows: &Keyspace, r: &Request) -> Answer {
             let watch = rows.watch_prefix(raw(&r.prefix)).from(unhex(&r.token));
             let watch = if r.keys_only { watch.keys_only() } else { watch };
             let watch = if r.previous { watch.previous() } else { watch };
+            let watch = if r.unordered { watch.unordered() } else { watch };
             let mut events = if r.ordered { watch.ordered() } else { watch }.events();
             events.started().await?;
             keep(name, SharedEvents::new(events.into()))

@@ -27,10 +27,11 @@ export function partsOf(whole: Buffer) {
 
 let cluster: Cluster;
 
-export async function useTestCluster(verb: string, node: number) {
+export async function useTestCluster(verb: string, node: number, key: string) {
   if (verb === 'new') cluster = await startCluster();
   if (verb === 'kill') await cluster.kill(node);
   if (verb === 'start') await cluster.start(node);
+  if (verb === 'split') await cluster.split('default', key);
   if (verb === 'stop') await cluster.stop();
   return cluster.addresses;
 }

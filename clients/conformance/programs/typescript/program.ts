@@ -11,7 +11,8 @@ import { boundAfter, keyOf, partsOf, useTestCluster } from './local.js';
 type Texts = 'op' | 'keyspace' | 'name' | 'key' | 'value' | 'prefix' | 'delta';
 type MaybeTexts = 'session' | 'lease' | 'level' | 'token' | 'at' | 'ifVersion' | 'ifValue' | 'client' | 'owner';
 type MomentFlags = 'snapshot' | 'separateMoments';
-type Flags = 'ifAbsent' | 'ifPresent' | 'atomic' | 'reverse' | 'ordered' | 'weaker' | 'previous' | 'returnPrevious';
+type Flags =
+  'ifAbsent' | 'ifPresent' | 'atomic' | 'reverse' | 'ordered' | 'unordered' | 'weaker' | 'previous' | 'returnPrevious';
 type Request = Record<Texts, string> &
   Record<'id' | 'request' | 'size' | 'timeoutMs' | 'ttlMs' | 'busyMs' | 'node', number> &
   Record<'addresses' | 'numbers' | 'keys' | 'parts', string[]> &
@@ -164,6 +165,7 @@ async function step(t: Transaction, rows: Keyspace, s: Request, seen: unknown[])
   if (s.op === 'scan') seen.push(pairs(await t.scan(rows, rangeOf(s))));
   if (s.op === 'put') t.put(rows, s.key, s.value, expiryOf(s));
   if (s.op === 'delete') t.delete(rows, s.key);
+  if (s.op === 'deleteRange') t.deleteRange(rows, keysOf(s));
   if (s.op === 'require') t.require(held.get(s.name) as Lock);
   if (s.op === 'requireAbsent') t.requireVersion(rows, s.key, 0n);
 }
@@ -186,7 +188,7 @@ async function run(r: Request, call: CallOptions): Promise<unknown> {
   if (r.op === 'key') return keyOf(r.parts);
   if (r.op === 'endOf') return boundAfter(r.parts);
   if (r.op === 'parts') return partsOf(bytes(r.key));
-  if (r.op === 'testCluster') return useTestCluster(r.name, r.node);
+  if (r.op === 'testCluster') return useTestCluster(r.name, r.node, r.key);
   if (r.op === 'connect') return reconnect(r, call);
   if (r.op === 'cancel') return running.get(r.request)?.abort();
   if (r.op === 'occupy') return occupy(r.busyMs);
@@ -250,6 +252,8 @@ async function run(r: Request, call: CallOptions): Promise<unknown> {
       return rows.count({ ...call, ...keysOf(r), ...readOf(r) });
     case 'deleteRange':
       return rows.deleteRange({ ...call, ...keysOf(r) });
+    case 'deleteInEach':
+      return rows.deleteRange({ ...call, ...keysOf(r), eachPartition: true });
     case 'clusterId':
       return client.clusterId;
     case 'snapshot':
@@ -269,8 +273,8 @@ async function runNamed(client: Client, r: Request, call: CallOptions): Promise<
     case 'sessionToken':
       return (held.get(r.name) as Session).token;
     case 'watch': {
-      const { token, ordered, previous, keysOnly } = r;
-      return keep(await rows.watch({ ...call, ...keysOf(r), token, ordered, previous, keysOnly }));
+      const { token, ordered, unordered, previous, keysOnly } = r;
+      return keep(await rows.watch({ ...call, ...keysOf(r), token, ordered, unordered, previous, keysOnly }));
     }
     case 'next': {
       const watch = held.get(r.name) as Watch;

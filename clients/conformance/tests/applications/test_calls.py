@@ -9,8 +9,10 @@ import socket
 from contextlib import closing
 from pathlib import Path
 
+import grpc
 import pytest
 
+from runner.api import kv
 from runner.cluster import PATIENCE, Cluster, eventually
 from runner.fixtures import connect, each
 from runner.program import HOUR_MS, Program, interfere, put, results, step
@@ -219,6 +221,15 @@ def delete_range(p):
     assert p("deleteRange", prefix="k/b/") == 2 and keys(p) == ["k/a", "k/c"]
 
 
+@row(
+    "ranges",
+    "remove in each partition by itself",
+    "each_partition | each_partition | EachPartition | eachPartition | deleteInEachPartition",
+)
+def delete_in_each_partition(p):
+    assert p("deleteInEach", prefix="k/") == len(ROWS) and keys(p) == []
+
+
 @row("ranges", "keys from parts", "keys::key, parts | keys.key, parts | keys.Key, Parts | key, parts | Keys.key, parts")
 def keys_from_parts(p):
     parts = ["New York", "-42", "0", "AC/DC"]
@@ -329,6 +340,16 @@ def increment_with_ttl_in_transaction(p):
     assert p("expires", key="k/new") == expires
 
 
+@row(
+    "transactions",
+    "remove a range",
+    "delete_range | delete_range, delete_prefix | DeleteRange | deleteRange | deleteRange",
+)
+def delete_range_in_transaction(p):
+    assert seen(p, step("deleteRange", prefix="k/b/"), step("get", "k/b/1")) == [None]
+    assert keys(p) == ["k/a", "k/c"]
+
+
 @row("transactions", "require a row", "require | require | RequireVersion | requireVersion | requireVersion")
 def require(p):
     assert p.fails("transaction", steps=[step("requireAbsent", "k/a"), put("k/new")]).kind == "REQUIREMENT_FAILED"
@@ -368,6 +389,14 @@ def watch(p):
     p("watch", name="watch", prefix="k/")
     p("delete", key="k/a")
     assert p("next", name="watch")["events"] == [["k/a", None]]
+
+
+@row("coordination", "each partition as it comes", "unordered | unordered | Unordered | unordered | UNORDERED")
+def unordered_watch(p):
+    p("watch", name="watch", prefix="k/", unordered=True)
+    p("deleteRange", prefix="k/")
+    batches = [p("next", name="watch")["events"] for _ in range(2)]
+    assert sorted(batches[0] + batches[1]) == [[key, None] for key in KEYS]
 
 
 @row(
@@ -422,6 +451,16 @@ def kill_and_start(p):
         assert p(**add("kills"))["number"] == str(node + 1)
         p("testCluster", name="start", node=node)
         assert listens(address)
+    p("testCluster", name="stop")
+
+
+@row("tests", "split a keyspace", "split | split | Split | split | split")
+def split(p):
+    addresses = p("testCluster", name="new")
+    p("testCluster", name="split", key="m")
+    with grpc.insecure_channel(addresses[0]) as channel:
+        count = channel.unary_unary("/meridian.v1.Kv/Count", response_deserializer=kv.CountReply.FromString)
+        assert len({read.partition for read in count(b"", timeout=PATIENCE).reads}) == 2
     p("testCluster", name="stop")
 
 

@@ -506,29 +506,49 @@ class AsyncKeyspace(Generic[K]):
         include_start: bool = True,
         include_end: bool = False,
         all: bool = False,
+        each_partition: bool = False,
         session: Session | None = None,
         deadline: Seconds | None = None,
     ) -> int:
-        """Deletes all rows from `start` up to `end`, and returns their number.
+        """Deletes all rows from `start` up to `end` at one moment, and returns their number.
 
         `None` leaves an end open. To delete all rows, call `delete_range(all=True)`.
-        """
-        if end is None and start in (None, "", b""):
-            if not all:
-                raise ValueError("the range has all keys; to delete all rows, use delete_range(all=True)")
-            start = None
-        range_ = (start, end, include_start, include_end)
-        return await self._rows.delete_range(range_, (session, deadline))
 
-    async def delete_prefix(self, prefix: Value, *, session: Session | None = None, deadline: Seconds | None = None) -> int:
-        """Deletes all rows whose keys begin with `prefix`, and returns their number.
+        The range can lie in up to 1,000 partitions. With `each_partition`, it can lie in any number, and each deletes
+        by itself. Readers can then see a part of the range, and an error can leave a part.
+        """
+        range_ = (self._deleted_from(start, end, all), end, include_start, include_end)
+        return await self._rows.delete_range(range_, each_partition, (session, deadline))
+
+    async def delete_prefix(
+        self,
+        prefix: Value,
+        *,
+        each_partition: bool = False,
+        session: Session | None = None,
+        deadline: Seconds | None = None,
+    ) -> int:
+        """Deletes all rows whose keys begin with `prefix`, as `delete_range` does.
 
         An empty prefix is refused, because it is often a mistake. `delete_range(all=True)` deletes all rows.
         """
+        start, end = self._deleted_prefix(prefix)
+        return await self.delete_range(start, end, each_partition=each_partition, session=session, deadline=deadline)
+
+    @staticmethod
+    def _deleted_from(start: Key | None, end: Key | None, all: bool) -> Key | None:
+        """The start of a deletion. One of all rows needs `all`."""
+        if end is not None or start not in (None, "", b""):
+            return start
+        if not all:
+            raise ValueError("the range has all keys; to delete all rows, use delete_range(all=True)")
+        return None
+
+    def _deleted_prefix(self, prefix: Value) -> tuple[bytes, bytes | None]:
         start, end = self._rows.range_of_prefix(prefix)
         if not start:
             raise ValueError("prefix is empty; to delete all rows, use delete_range(all=True)")
-        return await self.delete_range(start, end, session=session, deadline=deadline)
+        return start, end
 
     async def count_prefix(
         self,
@@ -684,6 +704,7 @@ class AsyncKeyspace(Generic[K]):
         previous: bool = False,
         keys_only: bool = False,
         ordered: bool = False,
+        unordered: bool = False,
     ) -> AsyncWatch[K]:
         """Follows the rows from `start` up to `end`: returns each change as it happens. Without them, follows all rows.
 
@@ -698,11 +719,13 @@ class AsyncKeyspace(Generic[K]):
             token: Continues after the events of an earlier watch of this range, from its `token`.
             previous: Returns the row before each change, too.
             keys_only: Returns keys and versions without values.
-            ordered: Returns the changes of all partitions in the order of their versions. `next_group` then returns those of
-                a transaction together. No event comes while one of the partitions has no quorum.
+            ordered: Returns the first event of a transaction only when all its events have arrived, however many they
+                are. Without it, that holds up to 8 MiB.
+            unordered: Returns the changes of each partition as they come, and not in the order of their versions. Events
+                then also come while another partition has no quorum, and those of a transaction can come apart.
         """
         range_ = (start, end, include_start, include_end)
-        return AsyncWatch(self._rows, (range_, None, token, previous, keys_only, ordered))
+        return AsyncWatch(self._rows, (range_, None, token, previous, keys_only, ordered, unordered))
 
     def watch_prefix(
         self,
@@ -712,10 +735,11 @@ class AsyncKeyspace(Generic[K]):
         previous: bool = False,
         keys_only: bool = False,
         ordered: bool = False,
+        unordered: bool = False,
     ) -> AsyncWatch[K]:
         """Follows the rows whose keys begin with `prefix`. The arguments are those of `watch`."""
         range_ = (None, None, True, False)
-        return AsyncWatch(self._rows, (range_, prefix, token, previous, keys_only, ordered))
+        return AsyncWatch(self._rows, (range_, prefix, token, previous, keys_only, ordered, unordered))
 
     @enterable
     async def lock(
@@ -823,12 +847,12 @@ class AsyncWatch(Generic[K]):
     async def next_group(self, timeout: Seconds | None = None) -> list[Event[K]]:
         """Returns the next event and those behind it with the same version; an empty list if there was none in this time.
 
-        With `ordered=True`, these are all changes that a transaction has made to the watched rows; rarely, those of several
+        Without `unordered`, these are all changes that a transaction has made to the watched rows; rarely, those of several
         transactions.
         """
         if not (group := self._changes.take_group()):
             with waiting_for_changes():
-                await self._changes.ready(timeout)
+                await self._changes.group_ready(timeout)
             group = self._changes.take_group()
         return [Event(*event) for event in group]
 
@@ -1173,6 +1197,28 @@ class AsyncTransaction:
     def delete(self, keyspace: AsyncKeyspace[K], key: Key) -> None:
         """Deletes a row when the transaction ends, if there is one."""
         self._run.delete(keyspace._rows, key)
+
+    def delete_range(
+        self,
+        keyspace: AsyncKeyspace[K],
+        start: Key | None = None,
+        end: Key | None = None,
+        *,
+        include_start: bool = True,
+        include_end: bool = False,
+        all: bool = False,
+    ) -> None:
+        """Deletes all rows from `start` up to `end` when the transaction ends, and drops its earlier writes to them.
+
+        It reads nothing, so a row that another client adds meanwhile causes no conflict, and is deleted too. To delete
+        all rows, pass `all=True`.
+        """
+        range_ = (keyspace._deleted_from(start, end, all), end, include_start, include_end)
+        self._run.delete_range(keyspace._rows, range_)
+
+    def delete_prefix(self, keyspace: AsyncKeyspace[K], prefix: Value) -> None:
+        """Deletes all rows whose keys begin with `prefix`, as `delete_range` does. An empty prefix is refused."""
+        self.delete_range(keyspace, *keyspace._deleted_prefix(prefix))
 
     def require(
         self,

@@ -251,6 +251,11 @@ impl Run {
         Ok(())
     }
 
+    fn delete_range(&self, py: Python<'_>, rows: &Rows, range: Range<'_>) -> PyResult<()> {
+        self.parts()?.transaction.delete_range(&self.open(py, rows)?, rows.kind.range(&range)?);
+        Ok(())
+    }
+
     fn require(&self, rows: &Bound<'_, Rows>, key: &Bound<'_, PyAny>, condition: Condition) -> PyResult<()> {
         let (rows, transaction) = (rows.get(), &self.parts()?.transaction);
         let Some(expected) = condition.0 else {

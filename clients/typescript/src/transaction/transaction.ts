@@ -7,11 +7,12 @@ import * as types from '../generated/meridian/v1/types.js';
 import type { Keyspace } from '../keyspace.js';
 import type { Lock } from '../lock.js';
 import { type Bytes, type Key, TIME, VERSION, check, checkValue, keyOf } from '../options.js';
-import { SCAN, type ScanOptions, contains, scanOf, sorted } from '../ranges.js';
+import { DELETED, type DeletedRange, SCAN, type ScanOptions, contains, deletionOf, scanOf, sorted } from '../ranges.js';
 import { Row } from '../reads.js';
 import { type Session, observe } from '../session.js';
 import { sleep } from '../signals.js';
 import { EXPIRY, type Expiry, itemOf } from '../writes.js';
+import { DeletedRanges } from './deleted.js';
 import { OpenReads } from './open-reads.js';
 import { Experience, ReadSet, type RowName, checkOf, nameOf } from './read-set.js';
 
@@ -57,6 +58,7 @@ export class Transaction {
   readonly #reads: ReadSet;
   readonly #open = new OpenReads();
   readonly #writes = new Map<string, Pending>();
+  readonly #deleted = new DeletedRanges();
   readonly #required: RowCheck[] = [];
   /** Requests run one after the other, so that none returns a row before its proof. After an error, all later ones fail. */
   #queue: Promise<unknown> = Promise.resolve();
@@ -89,7 +91,7 @@ export class Transaction {
         if (!t.#reads.isConflict) throw error;
       }
       t.#state = 'discarded';
-      experience.hasWritten ||= t.#writes.size > 0;
+      experience.hasWritten ||= t.#writes.size + t.#deleted.size > 0;
       const pause = Math.random() * 2 ** Math.min(run - 1, 6);
       if (timeLeft(plan) <= pause + Math.min(RUN_MS, performance.now() - began)) throw conflict(experience.changed);
       if (!(await sleep(pause, plan.signal))) throw new MeridianError(cancelled(plan.signal)).with('not applied');
@@ -126,6 +128,17 @@ export class Transaction {
   delete(keyspace: Keyspace, key: Key): void {
     const name = this.#ownName(keyspace);
     this.#write(nameOf(name, keyOf(key)), itemOf({ delete: key }));
+  }
+
+  /**
+   * Removes all rows of a range when the transaction ends, however many they are, and drops its earlier writes to them. It
+   * reads nothing, so a row that another client adds meanwhile causes no conflict, and is deleted too.
+   */
+  deleteRange(keyspace: Keyspace, options: DeletedRange): void {
+    const deletion = deletionOf(this.#ownName(keyspace), options, DELETED);
+    this.#noteChange();
+    for (const { id } of this.#writesIn(deletion.keyspace, deletion.range!)) this.#writes.delete(id);
+    this.#deleted.add(deletion);
   }
 
   /**
@@ -223,10 +236,15 @@ export class Transaction {
     const writes = names.map(({ id }) => this.#writes.get(id));
     if (writes.some((write) => write?.item.increment)) this.#refuse('INVALID_FIELD', MIXED);
     const joined = (this.#joined ??= this.#joinGets());
-    for (const name of names) if (!this.#writes.has(name.id)) joined.names.set(name.id, name);
-    return joined.done.then(() =>
-      writes.map((write, at) => (write ? rowOfWrite(write) : copyOf(this.#reads.rows.get(names[at]!.id)!.row))),
-    );
+    const stored = names.map((name, at) => (writes[at] || this.#deleted.has(name) ? undefined : name));
+    for (const name of stored) if (name) joined.names.set(name.id, name);
+
+    const rowOfName = (name?: RowName): Row | undefined => name && copyOf(this.#reads.rows.get(name.id)!.row);
+    return joined.done.then(() => writes.map((write, at) => (write ? rowOfWrite(write) : rowOfName(stored[at]))));
+  }
+
+  #writesIn(keyspace: string, range: types.KeyRange): Pending[] {
+    return [...this.#writes.values()].filter((write) => write.keyspace === keyspace && contains(range, write.key));
   }
 
   #joinGets(): { names: Map<string, RowName>; done: Promise<void> } {
@@ -243,15 +261,21 @@ export class Transaction {
     check(options, SCAN);
     const { limit, reverse } = options;
     const request = scanOf(options);
-    const writes = [...this.#writes.values()].filter(
-      (write) => write.keyspace === keyspace && contains(request.range!, write.key),
-    );
+    const writes = this.#writesIn(keyspace, request.range!);
     if (writes.some(({ item }) => item.increment)) this.#refuse('INVALID_FIELD', MIXED);
+    const pieces = this.#deleted.restOf(keyspace, request.range!);
     // Each deletion can hide one row.
-    if (limit) request.limit = BigInt(limit + writes.filter(({ item }) => item.delete).length);
+    const wanted = limit && limit + writes.filter(({ item }) => item.delete).length;
+
     return this.#enqueue(async () => {
+      let stored: Row[] = [];
+      for (const range of reverse ? pieces.reverse() : pieces) {
+        if (stored.length === wanted) break;
+        const limit = wanted ? BigInt(wanted - stored.length) : undefined;
+        stored = stored.concat(await this.#reads.scan(keyspace, { ...request, range, limit }));
+      }
+
       const written = new Set(writes.map(({ id }) => id));
-      const stored = await this.#reads.scan(keyspace, request);
       const kept = stored.filter(({ key }) => !written.has(nameOf(keyspace, key).id));
       const rows = sorted([...kept, ...writes.flatMap((write) => rowOfWrite(write) ?? [])]);
       return (reverse ? rows.reverse() : rows).slice(0, limit);
@@ -296,7 +320,7 @@ export class Transaction {
     const taken = yields && [...this.#writes.values()].find(({ id }) => reads.rows.get(id)?.isTaken);
     if (taken) reads.experience.noteChangedRow(taken);
     reads.isConflict = Boolean(taken);
-    if (reads.isConflict || this.#writes.size + this.#required.length === 0) return undefined;
+    if (reads.isConflict || this.#writes.size + this.#deleted.size + this.#required.length === 0) return undefined;
     const reply = await this.#sendCommit();
     if (reply.changedRows.some((index) => index < this.#required.length)) {
       throw errorOf('REQUIREMENT_FAILED', 'a required row or lock has changed', { outcome: 'not applied' });
@@ -314,7 +338,8 @@ export class Transaction {
   }
 
   async #sendCommit(): Promise<TransactReply> {
-    const writes = [...this.#writes.values()].sort((one, other) => this.#rankOf(other) - this.#rankOf(one));
+    const rows = [...this.#writes.values()].sort((one, other) => this.#rankOf(other) - this.#rankOf(one));
+    const writes = [...rows, ...this.#deleted.writes()];
     const [anchor] = writes;
 
     const transaction = { checks: [...this.#required, ...this.#reads.checks()], ranges: this.#reads.ranges, writes };

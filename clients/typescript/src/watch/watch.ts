@@ -15,10 +15,15 @@ const REOPEN_MS = 50;
 
 /** What to watch. The timeout limits only the beginning. */
 export interface WatchOptions extends Range, CallOptions {
-  /** Continues after this token, which may come from a program in another language. The options must be the same. */
+  /** Continues after this token, which may come from a program in another language. The range must be the same. */
   token?: string | undefined;
-  /** Returns the changes of all partitions in the order of their versions, and never a part of a transaction. */
+  /** Returns all changes of a transaction in one batch, however many they are. Without it, that holds up to 8 MiB. */
   ordered?: boolean;
+  /**
+   * Returns the changes of each partition as they come, also while another partition has no quorum. Only the changes of one key
+   * keep their order, and those of a transaction can come apart.
+   */
+  unordered?: boolean;
   /** Asks for {@link WatchEvent.previous}. */
   previous?: boolean;
   /** Leaves out the values. */
@@ -30,6 +35,7 @@ export const WATCH: Rules<WatchOptions> = {
   ...CALL,
   token: HEX,
   ordered: FLAG,
+  unordered: FLAG,
   previous: FLAG,
   keysOnly: FLAG,
 };
@@ -53,8 +59,8 @@ export class WatchEvent extends Row {
 }
 
 /**
- * Returns every change of some rows, once. It moves to another node by itself, and a slow reader needs no more memory.
- * Read it with `for await`, which closes it when you leave the loop, or with {@link Watch.next}.
+ * Returns every change of some rows once, in the order of versions. It moves to another node by itself, and a slow reader
+ * needs no more memory. Read it with `for await`, which closes it when you leave the loop, or with {@link Watch.next}.
  */
 export class Watch implements AsyncIterable<WatchEvent>, Disposable {
   readonly #calls: Calls;
@@ -69,16 +75,16 @@ export class Watch implements AsyncIterable<WatchEvent>, Disposable {
   #parts: RowChange[] = [];
   /** The events of the last reply that were not returned yet, the first one last. */
   #rest: WatchEvent[] = [];
-  /** @internal In an ordered watch: the last reply ends with this version. */
+  /** @internal With `ordered`: the last reply ends with this version. */
   resolved = 0n;
   /** @internal When the last whole reply arrived that was progress, by `uptimeMs()`. */
   progressedAt = 0;
 
   private constructor(calls: Calls, keyspace: string, options: WatchOptions) {
-    const { ordered, previous, keysOnly, token = '' } = options;
-    const fields = { keyspace, range: rangeOf(options), ordered, previous, keysOnly, token: Buffer.from(token, 'hex') };
+    const { ordered, unordered, previous, keysOnly, token = '' } = options;
+    const fields = { keyspace, range: rangeOf(options), ordered, unordered, previous, keysOnly };
     this.#calls = calls;
-    this.#request = WatchRowsRequest.create({ ...fields, parts: true });
+    this.#request = WatchRowsRequest.create({ ...fields, token: Buffer.from(token, 'hex'), parts: true });
     this.#life = controllerOf(options.signal, calls.life.signal);
     this.#token = token;
   }

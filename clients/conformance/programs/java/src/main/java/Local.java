@@ -44,10 +44,11 @@ final class Local {
         }
     }
 
-    static List<String> useTestCluster(String verb, int node) {
+    static List<String> useTestCluster(String verb, int node, String key) {
         switch (verb) {
             case "kill" -> cluster.kill(node);
             case "start" -> cluster.start(node);
+            case "split" -> cluster.split("default", key);
             case "stop" -> cluster.close();
             default -> cluster = new TestCluster();
         }

@@ -58,7 +58,7 @@ public final class Program {
         String tokenFile, caFile, caPem, tlsName, clusterId, traceparent, owner;
         String from, after, to, through, delimiter;
         String client = "";
-        boolean ifAbsent, ifPresent, atomic, reverse, ordered, weaker, keysOnly, snapshot, separateMoments;
+        boolean ifAbsent, ifPresent, atomic, reverse, ordered, unordered, weaker, keysOnly, snapshot, separateMoments;
         boolean tokenCallback, oneConnection, hashed, returnPrevious, sizes, previous, always, caught, pooled;
         List<String> addresses, numbers, keys, splitAt, parts;
         JsonElement json;
@@ -229,6 +229,7 @@ public final class Program {
                 t.put(rows, bytes(s.key), old + s.value);
             }
             case "scan" -> seen.add(pairs(t.scan(rows, range(s))));
+            case "deleteRange" -> t.deleteRange(rows, range(s));
             case "require" -> t.require(named(s.name));
             case "requireAbsent" -> t.requireVersion(rows, bytes(s.key), 0);
             case "interfere" -> batch(rows, s);
@@ -330,7 +331,7 @@ public final class Program {
                     case "countText" ->
                         Local.countText(CLIENTS.get(r.client).keyspace(r.keyspace), r.name, r.parts.get(0));
                     case "parts" -> Local.partsOf(bytes(r.key));
-                    case "testCluster" -> Local.useTestCluster(r.name, r.node);
+                    case "testCluster" -> Local.useTestCluster(r.name, r.node, r.key);
                     default -> runCall(CLIENTS.get(r.client), keyspace(r), r);
                 };
             }
@@ -389,6 +390,7 @@ public final class Program {
             }
             case "count" -> rows.count(range(r), read(r));
             case "deleteRange" -> rows.deleteRange(range(r));
+            case "deleteInEach" -> rows.deleteInEachPartition(range(r));
             case "createKeyspace" -> client.createKeyspace(r.name, settings(r));
             case "keyspaces" -> client.keyspaces();
             case "expires" -> expiry(rows.get(bytes(r.key)));
@@ -414,7 +416,11 @@ public final class Program {
             }
             case "watch" -> {
                 var options = Stream.of(Watch.Option.values())
-                        .filter(option -> option == Watch.Option.ORDERED ? r.ordered : r.previous)
+                        .filter(option -> switch (option) {
+                            case ORDERED -> r.ordered;
+                            case UNORDERED -> r.unordered;
+                            case PREVIOUS -> r.previous;
+                        })
                         .toArray(Watch.Option[]::new);
                 HELD.put(r.name, rows.watchAfter(r.token == null ? "" : r.token, range(r), options));
             }

@@ -132,7 +132,12 @@ public final class AsyncKeyspace<K> {
 
     /** As {@link Keyspace#deleteRange}. */
     public CompletableFuture<Long> deleteRange(Range<K> range) {
-        return start("deleteRange", plan -> rows.deleteRange(plan, range));
+        return start("deleteRange", plan -> rows.deleteRange(plan, range, false));
+    }
+
+    /** As {@link Keyspace#deleteInEachPartition}. */
+    public CompletableFuture<Long> deleteInEachPartition(Range<K> range) {
+        return start("deleteRange", plan -> rows.deleteRange(plan, range, true));
     }
 
     /** As {@link Keyspace#lock(Object, Duration, Duration)}. Release the lock with {@link Lock#closeAsync}. */

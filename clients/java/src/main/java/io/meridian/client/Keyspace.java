@@ -144,9 +144,17 @@ public final class Keyspace<K> {
         return rows.await("count", plan -> rows.count(plan, range, read));
     }
 
-    /** Removes the rows of a range, and returns their number. It is atomic in each partition, but not across partitions. */
+    /** Removes the rows of a range at one moment, and returns their number. The range can lie in up to 1,000 partitions. */
     public long deleteRange(Range<K> range) {
-        return rows.await("deleteRange", plan -> rows.deleteRange(plan, range));
+        return rows.await("deleteRange", plan -> rows.deleteRange(plan, range, false));
+    }
+
+    /**
+     * As {@link #deleteRange}, but each partition deletes by itself, so there can be any number of them. Readers can see a
+     * part of the range, and an error can leave a part.
+     */
+    public long deleteInEachPartition(Range<K> range) {
+        return rows.await("deleteRange", plan -> rows.deleteRange(plan, range, true));
     }
 
     /** Returns when the watch has begun: from then on it misses no change. */
@@ -154,7 +162,7 @@ public final class Keyspace<K> {
         return watchAfter("", range, options);
     }
 
-    /** Continues a watch after its token, which may come from another language. Range and options must be the same. */
+    /** Continues a watch after its token, which may come from another language. The range must be the same. */
     public Watch<K> watchAfter(String token, Range<K> range, Watch.Option... options) {
         return new Watch<>(rows, token, range, List.of(options));
     }

@@ -288,8 +288,8 @@ record Rows<K>(Calls calls, String name, Function<ByteString, K> keys, Session s
                         .toList());
     }
 
-    CompletableFuture<Long> deleteRange(Plan plan, Range<K> range) {
-        var deletion = range.deletion().setKeyspace(name);
+    CompletableFuture<Long> deleteRange(Plan plan, Range<K> range, boolean isInEachPartition) {
+        var deletion = range.deletion().setKeyspace(name).setEachPartition(isInEachPartition);
         var outgoing = new Calls.Outgoing(
                 deletion.getRange().getSerializedSize(),
                 false,

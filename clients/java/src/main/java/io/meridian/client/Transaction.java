@@ -9,6 +9,7 @@ import io.meridian.client.internal.Identity;
 import io.meridian.client.internal.Plan;
 import io.meridian.client.internal.routing.Bounds;
 import io.meridian.client.internal.threads.Threads;
+import io.meridian.client.internal.transactions.DeletedRanges;
 import io.meridian.client.internal.transactions.Reads;
 import io.meridian.client.internal.transactions.Reads.Place;
 import io.meridian.client.internal.transactions.Transactions;
@@ -124,6 +125,7 @@ public final class Transaction {
 
     private final Reads reads = new Reads();
     private final NavigableMap<Place, BatchItem> writes = new TreeMap<>(ORDER);
+    private final DeletedRanges deleted = new DeletedRanges();
     private final List<RowCheck> required = new ArrayList<>();
     /** The rows at which another transaction had its turn. */
     private final Set<Place> taken = new HashSet<>();
@@ -218,17 +220,20 @@ public final class Transaction {
                 .map(key -> new Place(keyspace.name(), Range.encode(key)))
                 .toList();
         List<ByteString> missing = places.stream()
-                .filter(at -> reads.get(at) == null && !writes.containsKey(at))
+                .filter(at -> reads.get(at) == null && !writes.containsKey(at) && !deleted.has(at))
                 .map(Place::key)
                 .toList();
         if (!missing.isEmpty()) {
             fetch(keyspace.name(), missing);
         }
-        return places.stream()
-                .map(at -> writes.containsKey(at)
-                        ? rowOf(writes.get(at)).map(keyspace.rows::row)
-                        : keyspace.rows.row(reads.get(at)))
-                .toList();
+        return places.stream().map(at -> knownRow(keyspace, at)).toList();
+    }
+
+    private <K> Optional<Row<K>> knownRow(Keyspace<K> keyspace, Place at) {
+        if (writes.containsKey(at)) {
+            return rowOf(writes.get(at)).map(keyspace.rows::row);
+        }
+        return deleted.has(at) ? Optional.empty() : keyspace.rows.row(reads.get(at));
     }
 
     private void fetch(String keyspace, List<ByteString> keys) {
@@ -256,19 +261,26 @@ public final class Transaction {
         Read read = prepareRead(keyspace.name());
         List<Map.Entry<Place, BatchItem>> own = writesIn(keyspace.name(), scan.getRange());
         long limit = scan.hasLimit() ? scan.getLimit() : Long.MAX_VALUE;
-        if (scan.hasLimit()) {
-            // Each write can hide one row.
-            scan.setLimit(Math.min(limit, Long.MAX_VALUE - own.size()) + own.size());
-        }
-        var rows = new TreeMap<ByteString, Row<ByteString>>(
-                scan.getOrder() == Order.ORDER_DESCENDING ? Range.ORDER.reversed() : Range.ORDER);
+        // Each write can hide one row.
+        long wanted = Math.min(limit, Long.MAX_VALUE - own.size()) + own.size();
+
+        boolean isReverse = scan.getOrder() == Order.ORDER_DESCENDING;
+        var rows = new TreeMap<ByteString, Row<ByteString>>(isReverse ? Range.ORDER.reversed() : Range.ORDER);
         Rows<ByteString> source = leaders(keyspace.name());
-        var scanner = new Scanner(source, scan, read);
-        do {
-            ScanPage page = await(() -> scanner.next(plan));
-            reads.addPage(page.reply(), pinned);
-            page.rows().forEach(row -> rows.put(row.key(), row));
-        } while (scanner.hasMore());
+        List<KeyRange> pieces = deleted.restOf(keyspace.name(), scan.getRange());
+        for (KeyRange piece : isReverse ? pieces.reversed() : pieces) {
+            if (rows.size() == wanted) {
+                break;
+            }
+            var part = scan.clone().setRange(piece);
+            var scanner = new Scanner(source, scan.hasLimit() ? part.setLimit(wanted - rows.size()) : part, read);
+            do {
+                ScanPage page = await(() -> scanner.next(plan));
+                reads.addPage(page.reply(), pinned);
+                page.rows().forEach(row -> rows.put(row.key(), row));
+            } while (scanner.hasMore());
+        }
+
         prove(null);
         own.forEach(write -> rows.compute(
                 write.getKey().key(),
@@ -302,6 +314,23 @@ public final class Transaction {
     /** Removes a row when the transaction ends, if there is one. */
     public <K> void delete(Keyspace<K> keyspace, K key) {
         write(keyspace, Write.delete(key));
+    }
+
+    /**
+     * Removes all rows of a range when the transaction ends, however many they are, and drops its earlier writes to them. It
+     * reads nothing, so a row that another client adds meanwhile causes no conflict, and is deleted too.
+     */
+    public <K> void deleteRange(Keyspace<K> keyspace, Range<K> range) {
+        checkUsable(keyspace);
+        var deletion = range.deletion().setKeyspace(keyspace.name()).build();
+        // A TreeMap reuses its entries when it removes one.
+        List<Place> dropped = writesIn(keyspace.name(), deletion.getRange()).stream()
+                .map(Map.Entry::getKey)
+                .toList();
+        dropped.forEach(writes::remove);
+
+        deleted.add(deletion);
+        past.hasWritten = true;
     }
 
     /**
@@ -549,10 +578,10 @@ public final class Transaction {
 
     private Reply send(TransactRequest transaction) {
         var batch = BatchRequest.newBuilder().setAtomic(true).setTransaction(transaction);
-        if (writes.isEmpty()) {
+        if (transaction.getWritesCount() == 0) {
             return await(() -> calls.verify(plan, Request.newBuilder().setWrite(batch)));
         }
-        batch.setKeyspace(anchor.keyspace());
+        batch.setKeyspace(transaction.getWrites(0).getKeyspace());
         var outgoing = new Calls.Outgoing(
                 transaction.getSerializedSize(),
                 writes.values().stream().anyMatch(Write::returnsRow),
@@ -565,7 +594,7 @@ public final class Transaction {
         if (failure != null) {
             throw failure;
         }
-        if (writes.isEmpty() && required.isEmpty()) {
+        if (writes.isEmpty() && deleted.isEmpty() && required.isEmpty()) {
             return true;
         }
         for (Place at : taken) {
@@ -578,6 +607,7 @@ public final class Transaction {
         writes.forEach((at, item) -> transaction.addWrites(
                 at.equals(anchor) ? 0 : transaction.getWritesCount(),
                 KeyedItem.newBuilder().setKeyspace(at.keyspace()).setItem(item)));
+        transaction.addAllWrites(deleted.writes());
         reads.addChecks(transaction, false, null);
         TransactRequest request = transaction.build();
         TransactReply reply = send(request).getBatch().getTransaction();

@@ -17,18 +17,23 @@ import java.util.concurrent.Executor;
 import java.util.function.Consumer;
 
 /**
- * Returns every change of some rows, once. It moves to another node by itself, and a slow reader needs no more memory.
- * Only one thread may read it at a time.
+ * Returns every change of some rows once, in the order of versions. It moves to another node by itself, and a slow reader
+ * needs no more memory. Only one thread may read it at a time.
  */
 public final class Watch<K> implements AutoCloseable {
     private static final Duration FOREVER = Duration.ofSeconds(Long.MAX_VALUE);
 
     /** The options of a watch. */
     public enum Option {
-        /** Returns the changes of all partitions in the order of their versions, and never a part of a transaction. */
+        /** Returns all changes of a transaction in one batch, however many they are. Without it, that holds up to 8 MiB. */
         ORDERED,
         /** Asks for {@link Event#previous}. */
-        PREVIOUS
+        PREVIOUS,
+        /**
+         * Returns the changes of each partition as they come, also while another partition has no quorum. Only the changes of
+         * one key keep their order, and those of a transaction can come apart.
+         */
+        UNORDERED
     }
 
     /**
@@ -46,7 +51,7 @@ public final class Watch<K> implements AutoCloseable {
     private CompletableFuture<WatchRowsReply> fetch;
 
     private volatile ByteString token;
-    /** In an ordered watch: the last batch ends with this version. */
+    /** With {@link Option#ORDERED}: the last batch ends with this version. */
     long resolved;
 
     Watch(Rows<K> rows, String token, Range<K> range, List<Option> options) {
@@ -57,6 +62,7 @@ public final class Watch<K> implements AutoCloseable {
                 .setRange(range.keys())
                 .setKeysOnly(range.scan().getKeysOnly())
                 .setOrdered(options.contains(Option.ORDERED))
+                .setUnordered(options.contains(Option.UNORDERED))
                 .setPrevious(options.contains(Option.PREVIOUS))
                 .setToken(this.token);
         feed = new Feed(rows.calls(), request);

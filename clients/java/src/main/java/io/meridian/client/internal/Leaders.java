@@ -171,7 +171,8 @@ final class Leaders {
         if (batch.getTransaction().getWritesCount() > 0) {
             // The leader of the first write coordinates.
             KeyedItem anchor = batch.getTransaction().getWrites(0);
-            return new Place(anchor.getKeyspace(), keyOf(anchor.getItem()));
+            ByteString start = anchor.getDeleteRange().getRange().getLower().getKey();
+            return new Place(anchor.getKeyspace(), anchor.hasDeleteRange() ? start : keyOf(anchor.getItem()));
         } else if (batch.getTransaction().getChecksCount() > 0) {
             RowCheck first = batch.getTransaction().getChecks(0);
             return new Place(first.getKeyspace(), first.getKey());

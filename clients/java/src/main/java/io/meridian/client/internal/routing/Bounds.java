@@ -3,7 +3,9 @@ package io.meridian.client.internal.routing;
 import com.google.protobuf.ByteString;
 import io.meridian.v1.Bound;
 import io.meridian.v1.KeyRange;
+import java.util.ArrayList;
 import java.util.Comparator;
+import java.util.List;
 
 /** Compares keys with the ends of ranges, and intersects ranges. */
 public final class Bounds {
@@ -70,6 +72,29 @@ public final class Bounds {
         }
         ByteString start = covered.getLower().getKey();
         return ORDER.compare(start, first) > 0 ? below(range, start, false) : null;
+    }
+
+    /** The keys of a range below and above another one. An inverted range stays, so that the node refuses it. */
+    public static List<KeyRange> without(KeyRange range, KeyRange other) {
+        if (isInverted(range) || hasNoKeys(other)) {
+            return List.of(range);
+        }
+
+        List<KeyRange> pieces = new ArrayList<>();
+        if (other.hasLower()) {
+            pieces.add(below(range, other.getLower().getKey(), !other.getLower().getInclusive()));
+        }
+        if (other.hasUpper()) {
+            pieces.add(above(range, other.getUpper().getKey(), !other.getUpper().getInclusive()));
+        }
+        pieces.removeIf(Bounds::hasNoKeys);
+        return pieces;
+    }
+
+    /** Whether the bounds of a range exclude each other. */
+    private static boolean hasNoKeys(KeyRange range) {
+        return isBeyond(range.getLower().getKey(), range)
+                || range.hasUpper() && isBefore(range.getUpper().getKey(), range);
     }
 
     private static KeyRange emptyAt(ByteString key) {
