@@ -459,7 +459,8 @@ fn has_write_skew() -> bool {
         Plan::new(&write, &homes, 1, |_, at| Some((PartitionId(u64::from(at > "d")), Span::all()))).unwrap()
     });
     (0..200).any(|seed| {
-        let (mut world, mut left) = (World::new(seed, Workload::Increments), vec![(0, 0), (0, 1), (1, 0), (1, 1)]);
+        let mut world = World::new(seed, Workload::Increments);
+        let mut left = vec![(0, 0), (0, 1), (1, 0), (1, 1)];
         while !left.is_empty() {
             let (of, part) = left.swap_remove(world.draw(left.len()));
             let id = TransactionId { session: of as u128 + 1, opened: version_at(START_MS), sequence: 1 };

@@ -127,7 +127,8 @@ async fn a_large_deletion_comes_by_key_in_small_replies_and_is_one_group() {
     let _time = virtual_time();
     let cluster = Cluster::start(1, 1).await;
     cluster.create_split("two", &["12"], 1).await;
-    let (rows, mut kv) = (cluster.client().await.keyspace("two"), cluster.kv(0).await);
+    let rows = cluster.client().await.keyspace("two");
+    let mut kv = cluster.kv(0).await;
     let keys: Vec<String> = (0..40).map(|number| format!("{number:02}")).collect();
     for key in &keys {
         rows.put(key, vec![0; 500_000]).await.unwrap();
