@@ -536,7 +536,7 @@ mod tests {
             data.save_start(&start).unwrap();
             start
         });
-        assert_eq!(starts[2], Start { count: 3, process: u64::MAX, earlier: vec![8, 7] });
+        assert_eq!(starts[2], Start { count: 3, process: u64::MAX, earlier: vec![8, 7], log_next_frame: 0 });
         let seen = BTreeMap::from([(NodeId(2), starts[1].clone()), (NodeId(12), starts[2].clone())]);
         let held = DataDir::open(dir.path()).unwrap();
         assert_eq!(held.starts_seen().unwrap(), BTreeMap::new());

@@ -44,10 +44,14 @@ use meridian_client::routing::Routing;
 use meridian_env::Clock;
 use meridian_faults::Control;
 use meridian_log::Recovered;
-use meridian_log::{inventory::Inventory, segments::SyncTimes};
+use meridian_log::{
+    inventory::Inventory,
+    segments::{SyncTimes, SyncedEnd},
+};
 use meridian_placement::{Map, diagnosis::Progress, ring::SMALL_CLUSTER_MAX};
 use meridian_raft::{Group, RaftHub};
 use meridian_transport::endpoint::Endpoint;
+use meridian_transport::starts::KnownStarts;
 use parking_lot::Mutex;
 use std::{
     collections::BTreeMap,
@@ -539,6 +543,10 @@ impl std::fmt::Debug for Node {
 pub struct Disk {
     /// How long the log waits for it.
     pub syncs: Arc<SyncTimes>,
+    /// How far the log reaches on it. Pings tell that, so that other nodes recognize an old copy.
+    pub log_end: SyncedEnd,
+    /// Gets what other nodes tell of their logs.
+    pub starts: Arc<KnownStarts>,
     /// See [`DataDir::folders`](crate::identity::DataDir::folders).
     pub folders: [Folder; 3],
     /// The files that the node needs.

@@ -8,10 +8,11 @@
 //! * while the original runs, because its connections are open and it keeps sending;
 //! * after either of them was started again, because the other's next start does not continue the latest one. For
 //!   example, both directories contain start 7, and the original starts again as number 8. When the copy starts, it
-//!   also has number 8, but another id. If it starts once more, it lists that other id for number 8.
+//!   also has number 8, but another id. If it starts once more, it lists that other id for number 8;
+//! * if the original has written more since the copy was made, because each ping says how far its log reaches.
 //!
-//! One case cannot be told from a directory that was moved: a copy that was made after the latest start and is used
-//! after the original has ended for good.
+//! Each connection is checked, so it does not matter how late the copy reaches a node. One case cannot be told from a
+//! directory that was moved: a copy that was made after the original's last ping, and is used after that has ended for good.
 
 use meridian_base::{
     error::{Error, ErrorKind},
@@ -43,13 +44,16 @@ pub struct Start {
     /// Ids of the starts before it, latest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub earlier: Vec<u64>,
+    /// The process has found all frames before this one in its log. 0 if that is unknown.
+    #[serde(skip)]
+    pub log_next_frame: u64,
 }
 
 impl Start {
     /// A start of which only the process id is known.
     #[must_use]
     pub const fn unnumbered(process: u64) -> Self {
-        Self { count: 0, process, earlier: Vec::new() }
+        Self { count: 0, process, earlier: Vec::new(), log_next_frame: 0 }
     }
 
     /// The start after this one.
@@ -57,7 +61,7 @@ impl Start {
     pub fn next(&self, process: u64) -> Self {
         let last = (self.count > 0).then_some(self.process);
         let earlier = last.into_iter().chain(self.earlier.iter().copied()).take(EARLIER_MAX).collect();
-        Self { count: self.count + 1, process, earlier }
+        Self { count: self.count + 1, process, earlier, log_next_frame: 0 }
     }
 
     /// Whether this start can have followed `known` in the same data directory, or is the same start.
@@ -81,6 +85,8 @@ pub enum Conflict {
     Running,
     /// Another copy of its data directory was used later.
     Outdated,
+    /// Its log is shorter than it was.
+    ShortLog,
 }
 
 impl Conflict {
@@ -99,6 +105,11 @@ impl Conflict {
                  one lacks what {node} has promised since, and must not be used; start {node} with the latest copy; if that \
                  is lost, run `meridian node replace {node}` and start with an empty data directory"
             ),
+            Self::ShortLog => format!(
+                "{node} has told {told_by} of a longer log than this data directory has: it is an old copy, or its disk has \
+                 lost data, and must not be used; start {node} with the latest copy; if that is lost, run \
+                 `meridian node replace {node}` and start with an empty data directory"
+            ),
         };
         Error::new(ErrorKind::IdentityMismatch, message).with(CONFLICT, self.as_str()).with("node", node)
     }
@@ -107,6 +118,7 @@ impl Conflict {
         match self {
             Self::Running => "running",
             Self::Outdated => "outdated",
+            Self::ShortLog => "short-log",
         }
     }
 
@@ -114,7 +126,7 @@ impl Conflict {
     #[must_use]
     pub fn of(error: &Error) -> Option<Self> {
         let (_, fact) = error.metadata.iter().find(|(name, _)| name == CONFLICT)?;
-        [Self::Running, Self::Outdated].into_iter().find(|conflict| conflict.as_str() == fact)
+        [Self::Running, Self::Outdated, Self::ShortLog].into_iter().find(|conflict| conflict.as_str() == fact)
     }
 }
 
@@ -130,9 +142,15 @@ struct KnownNode {
     /// Open connections from the latest process.
     connections: usize,
     last_frame: Option<Instant>,
+    /// The node has had all frames before this one on its disk.
+    log_next_frame: u64,
 }
 
 impl KnownNode {
+    fn has_had_longer_log(&self, start: &Start) -> bool {
+        (1..self.log_next_frame).contains(&start.log_next_frame)
+    }
+
     fn is_running(&self) -> bool {
         self.last_frame.is_some_and(|last_frame| last_frame.elapsed() < RUNNING_WITHIN)
     }
@@ -172,6 +190,13 @@ impl KnownStarts {
         nodes.retain(|node, known| known.connections > 0 || !is_forgotten(*node));
         if nodes.len() < before {
             self.changed.notify_one();
+        }
+    }
+
+    /// Notes how far the log of a node reaches on its disk. This is not saved, because an idle node writes nothing.
+    pub fn note_log(&self, node: NodeId, next_frame: u64) {
+        if let Some(known) = self.nodes.lock().get_mut(&node) {
+            known.log_next_frame = known.log_next_frame.max(next_frame);
         }
     }
 
@@ -231,6 +256,7 @@ impl KnownStarts {
                     Some(known) if !start.continues(&known.latest) => return Err(Conflict::Outdated),
                     Some(known) if known.connections > 0 && Instant::now() < until => {}
                     Some(known) if known.connections > 0 && known.is_running() => return Err(Conflict::Running),
+                    Some(known) if known.has_had_longer_log(start) => return Err(Conflict::ShortLog),
                     _ => return Ok(then(&mut nodes)),
                 }
             }
@@ -294,7 +320,7 @@ mod tests {
 
     #[test]
     fn a_conflict_can_be_read_from_its_error() {
-        for conflict in [Conflict::Running, Conflict::Outdated] {
+        for conflict in [Conflict::Running, Conflict::Outdated, Conflict::ShortLog] {
             assert_eq!(Conflict::of(&conflict.explain(NODE, NodeId(1))), Some(conflict));
         }
         assert_eq!(Conflict::of(&Error::new(ErrorKind::IdentityMismatch, "another one")), None);
@@ -331,6 +357,20 @@ mod tests {
         };
         let (connected, ()) = tokio::join!(starts.connect(NODE, &third), ends);
         assert!(connected.is_ok() && began.elapsed() == Duration::from_millis(10));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_later_process_needs_the_log_that_the_node_has_had() {
+        let starts = KnownStarts::from_saved(BTreeMap::new());
+        let original = Start { log_next_frame: 10, ..Start::default().next(1) };
+        drop(starts.connect(NODE, &original).await.unwrap());
+        starts.note_log(NODE, 20);
+        assert!(starts.connect(NODE, &original).await.is_ok(), "its own log has grown");
+
+        let later = |log_next_frame| Start { log_next_frame, ..original.next(2) };
+        assert_eq!(starts.connect(NODE, &later(19)).await.unwrap_err(), Conflict::ShortLog);
+        assert_eq!(starts.check(NODE, &later(0)).await, Ok(()), "0.8 does not tell its log");
+        assert!(starts.connect(NODE, &later(20)).await.is_ok());
     }
 
     #[tokio::test(start_paused = true)]

@@ -118,6 +118,9 @@ pub(crate) struct Condition {
     /// Rows for which many transactions wait in the partitions that it leads.
     #[prost(message, repeated, tag = "80")]
     pub(crate) busy_rows: Vec<BusyRow>,
+    /// All frames of its log before this one are on its disk. 0 without a disk.
+    #[prost(uint64, tag = "81")]
+    pub(crate) log_next_frame: u64,
 }
 
 /// A row for which many transactions wait.

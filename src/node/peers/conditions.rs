@@ -69,7 +69,7 @@ impl Conditions {
         if let Some(ms) = condition.checks.as_mut().and_then(|checks| checks.whole_at_ms.as_mut()) {
             *ms -= *ms % CHECK_TIME_STEP_MS;
         }
-        Some(Condition { map_version: None, memory: None, write_allowance: None, ..condition })
+        Some(Condition { map_version: None, memory: None, write_allowance: None, log_next_frame: 0, ..condition })
     }
 
     /// What is known of a silent node: what it told lately, and how far it has come if it reads its log.

@@ -45,6 +45,10 @@ impl Partners {
 
 /// Pings once. `quotas` is the report of their use. If a ping is lost, the next one comes soon.
 pub(super) fn send(node: &Node, map: &Map, quotas: &[u8]) {
+    if let Some(disk) = &node.disk {
+        node.conditions.update(|own| own.log_next_frame = disk.log_end.get().next_frame);
+    }
+
     let notice = || [&*node.time.notice(), &*node.conditions.encode()].concat();
     if !node.is_large() {
         let listeners = node.listeners(map);
@@ -100,5 +104,10 @@ impl Service for NoticeService {
         let allowance = node.conditions.told_by(from, |told| told.write_allowance).flatten();
         node.admission.memory.renew_allowance(from, allowance);
         node.quotas.receive(from, condition);
+
+        let log_next_frame = node.conditions.told_by(from, |told| told.log_next_frame);
+        if let Some((disk, next_frame)) = node.disk.as_ref().zip(log_next_frame) {
+            disk.starts.note_log(from, next_frame);
+        }
     }
 }

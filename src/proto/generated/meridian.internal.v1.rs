@@ -78,6 +78,9 @@ pub struct Start {
     /// The random numbers of some earlier starts, the latest first.
     #[prost(fixed64, repeated, tag = "3")]
     pub earlier: ::prost::alloc::vec::Vec<u64>,
+    /// The process has found all frames before this one in its log. 0 if that is unknown.
+    #[prost(uint64, tag = "4")]
+    pub log_next_frame: u64,
 }
 /// A process that wants to run again as the node that it was.
 #[derive(Clone, PartialEq, ::prost::Message)]

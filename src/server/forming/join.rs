@@ -262,7 +262,7 @@ impl Process {
             weight: self.config.weight,
             protocol_version: PROTOCOL_VERSION,
             ephemeral: self.data.is_none(),
-            start: self.start.as_ref().map(Into::into),
+            start: self.told_start().as_ref().map(Into::into),
             feature_level: Level::LATEST.number(),
         }
     }
@@ -467,7 +467,7 @@ async fn end_if_replaced(process: &Process) {
             continue;
         };
         refusals += 1;
-        if refusals >= if conflict == Conflict::Outdated { OUTDATED_TIMES } else { RUNNING_TIMES } {
+        if refusals >= if conflict == Conflict::Running { RUNNING_TIMES } else { OUTDATED_TIMES } {
             tracing::error!(%error, "another process has taken the place of this one");
             process.failed.send_replace(Some(error));
             return;

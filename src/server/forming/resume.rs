@@ -3,7 +3,8 @@
 //! Its data directory may be a copy. If the original still runs, or has acknowledged more writes since, a process with
 //! the copy must not vote or acknowledge anything: acknowledged writes could be lost. So the process asks before it
 //! opens any replica, and ends if one node of its cluster refuses it. If none answers, it runs, because all nodes of the
-//! cluster may be starting at the same time. What nodes of other clusters say does not matter.
+//! cluster may be starting at the same time. A node that answers later still refuses the connections of a copy
+//! ([`meridian_transport::starts`]). What nodes of other clusters say does not matter.
 
 use super::join::is_final;
 use crate::Process;
@@ -58,7 +59,7 @@ impl Process {
         found: &Found,
     ) -> Result<Map, Error> {
         let (Some(cluster_id), Some(me)) = (identity.cluster_id.clone(), identity.node) else { return Ok(map) };
-        let start = self.start.as_ref().map(Into::into);
+        let start = self.told_start().as_ref().map(Into::into);
         let logs = logs(hub, &map, me, found).await;
         let (uuid, feature_level) = (identity.uuid.clone(), Level::LATEST.number());
         let users_version = map.users().version();

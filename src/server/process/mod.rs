@@ -54,7 +54,7 @@ use std::{
     io,
     sync::{
         Arc,
-        atomic::{AtomicBool, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::Duration,
 };
@@ -139,6 +139,8 @@ pub(crate) struct Process {
     pub(super) waiting: Waiting,
     /// The current start of the data directory. `None`: there is no data directory.
     pub(super) start: Option<Start>,
+    /// [`Start::log_next_frame`], once the log is open.
+    pub(super) found_log_frames: AtomicU64,
     /// The latest start of each other node.
     pub(super) starts: Arc<KnownStarts>,
     /// Why the cluster has refused this node, or why it cannot run. `None`: neither has happened.
@@ -212,6 +214,7 @@ impl Process {
             lifecycle: Lifecycle::default(),
             scan: progress::Scan::default(),
             start: None,
+            found_log_frames: AtomicU64::new(0),
             starts: Arc::default(),
             changes: Arc::default(),
             audit: Audit::default(),
@@ -298,13 +301,14 @@ impl Process {
         if map.version() > 0 {
             self.security.set_requires_tls(map.requires_tls());
         }
-        let transport = self.transport(&cluster_id, id);
         self.names.learn(id, &self.config.name);
-        let endpoint = Endpoint::new(id, transport.clone());
         let clock = clock(self.control.as_ref());
         let read = resumed.as_mut().and_then(|resumed| resumed.log.take());
         let (raft::Storage { engine: log, snapshots }, progress) = meridian_env::blocking(|| self.open_storage(read))?;
-        let (syncs, log_end) = progress.unzip();
+        let (syncs, log_end) = progress.clone().unzip();
+        self.found_log_frames.store(log_end.as_ref().map_or(0, |end| end.get().next_frame), Ordering::Release);
+        let transport = self.transport(&cluster_id, id);
+        let endpoint = Endpoint::new(id, transport.clone());
         let damaged = |source| StartError::Log { path: self.config.data.display().to_string(), source };
         let recovered = log.recover().map_err(damaged)?;
         let raft = RaftHub::new(Arc::clone(&endpoint), log, snapshots, Arc::clone(&clock), self.raft_config())
@@ -333,7 +337,7 @@ impl Process {
             scale: node::Scale::default(),
             verify: self.config.verify,
             start: node::Start { cores: cores() as usize, scanned_bytes: self.scan.done_bytes() },
-            disk: syncs.clone().zip(self.data.as_ref()).map(|(syncs, data)| self.disk(syncs, data)),
+            disk: progress.zip(self.data.as_ref()).map(|(progress, data)| self.disk(progress, data)),
         };
         let node = Node::start(parts);
         node.set_label(&self.config.name, releases::OWN_RELEASE);
@@ -370,8 +374,13 @@ impl Process {
         Running { cluster_id, responder, frames, catch_up, syncs: None, owners: None }
     }
 
+    /// This start, as other nodes get to know it.
+    pub(super) fn told_start(&self) -> Option<Start> {
+        Some(Start { log_next_frame: self.found_log_frames.load(Ordering::Acquire), ..self.start.clone()? })
+    }
+
     pub(super) fn transport(&self, cluster_id: &str, id: NodeId) -> Arc<TcpTransport> {
-        let start = self.start.clone().unwrap_or_else(|| Start::unnumbered(env::random_u64()));
+        let start = self.told_start().unwrap_or_else(|| Start::unnumbered(env::random_u64()));
         let dial = self.config.dial.clone();
         let security = Arc::clone(&self.security);
         let transport = TcpTransport::with_start(cluster_id.to_owned(), id, dial, start, security);
@@ -467,9 +476,11 @@ impl Process {
         Ok((storage, Some(progress)))
     }
 
-    fn disk(&self, syncs: Arc<SyncTimes>, data: &DataDir) -> node::Disk {
+    fn disk(&self, (syncs, log_end): LogProgress, data: &DataDir) -> node::Disk {
         node::Disk {
             syncs,
+            log_end,
+            starts: Arc::clone(&self.starts),
             folders: data.folders().clone(),
             inventory: Arc::clone(data.inventory()),
             small_files: Arc::clone(data.small_files()),

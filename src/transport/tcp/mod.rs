@@ -403,13 +403,14 @@ async fn with_timeout<T>(limit: Duration, work: impl Future<Output = io::Result<
 
 impl From<&Start> for internal::Start {
     fn from(start: &Start) -> Self {
-        Self { count: start.count, process: start.process, earlier: start.earlier.clone() }
+        let Start { count, process, earlier, log_next_frame } = start.clone();
+        Self { count, process, earlier, log_next_frame }
     }
 }
 
 impl From<internal::Start> for Start {
     fn from(told: internal::Start) -> Self {
-        Self { count: told.count, process: told.process, earlier: told.earlier }
+        Self { count: told.count, process: told.process, earlier: told.earlier, log_next_frame: told.log_next_frame }
     }
 }
 

@@ -132,7 +132,7 @@ async fn an_old_copy_that_lacks_acknowledged_entries_is_refused() {
     let mut command = elsewhere(&fleet, &fleet.data(2));
     command.args(["--advertise", &fleet.address(2)]);
     let refusal = refused(command).await;
-    assert_refused(refusal.clone(), &["IDENTITY_MISMATCH", "has acknowledged the log", "old copy"]);
+    assert_refused(refusal.clone(), &["IDENTITY_MISMATCH", "old copy, or its disk has lost data"]);
 
     fleet.follow(&command_in(&refusal.1, "node replace"));
     fs::remove_dir_all(fleet.data(2)).unwrap();
@@ -172,7 +172,30 @@ async fn an_old_copy_is_refused_although_the_leader_answers_last() {
         refusal = refused(command) => refusal,
         () = pass_on_late(&proxy, &address) => unreachable!("the proxy goes on"),
     };
-    assert_refused(refusal, &["IDENTITY_MISMATCH", "has acknowledged the log"]);
+    assert_refused(refusal, &["IDENTITY_MISMATCH", "old copy, or its disk has lost data"]);
+}
+
+#[tokio::test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
+async fn an_old_copy_is_refused_although_no_node_answers_in_time() {
+    let mut fleet = Fleet::start(3, &[]).await;
+    let copy = copied(&fleet, 2);
+    fleet.ok(&["kv", "put", "k", "v"]);
+    crate::processes::storage::rescue::replicated(&fleet).await;
+    fleet.terminate(2).await;
+
+    (0..2).for_each(|index| fleet.pause(index));
+    let mut command = elsewhere(&fleet, &copy);
+    command.args(["--advertise", &fleet.address(2)]);
+    // The copy has stopped asking by then, and runs.
+    let wakes = async {
+        tokio::time::sleep(Duration::from_secs(5)).await;
+        (0..2).for_each(|index| fleet.resume(index));
+    };
+
+    let (refusal, ()) = tokio::join!(refused(command), wakes);
+    assert_refused(refusal, &["IDENTITY_MISMATCH", "of a longer log"]);
+    assert_eq!(fleet.client().await.keyspace("default").count(..).deadline(PATIENCE).await.unwrap(), 1);
 }
 
 #[tokio::test]
