@@ -43,6 +43,8 @@ impl Level {
     pub const RANGE_DELETIONS: Self = Self(9);
     /// Partitions of a dropped keyspace get a fence, and say whether they still take part in a transaction.
     pub const SAFE_PURGES: Self = Self(9);
+    /// Log entries have floors and ceilings of versions, and nodes announce floors.
+    pub const ORDERED_WATCHES: Self = Self(9);
 
     /// The level with this number, as messages have it. 0 stands for a field that was left out, which means the first
     /// level.

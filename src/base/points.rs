@@ -95,6 +95,13 @@ points! {
     OthersPrepared = "commit/others-prepared";
     /// That anchor has answered. Neither the client nor the participants know the outcome.
     AnchorAnswered = "commit/anchor-answered";
+
+    /// A write to a watched keyspace is applied. The other nodes may not have its floor yet.
+    FloorAwaited = "watch/floor-awaited";
+    /// A leader has given its later entries the floor that a watch asks for, and has not confirmed that version yet.
+    Confirming = "watch/confirming";
+    /// It has confirmed the version from memory, and has not answered the watch yet.
+    Confirmed = "watch/confirmed";
 }
 
 /// The time for which a task stays at a point.

@@ -11,7 +11,7 @@ use super::checks::Checks;
 use super::codec::{DecodeError, Reader, VARINT_BYTES_MAX};
 use super::codec::{crc, list, put_list, put_span, put_tokens, put_u64, put_varint};
 use super::condition::Condition;
-use super::extra::Hold;
+use super::extra::{Ceiling, Hold, VersionBounds};
 use super::item::{Action, ITEM_HEAD_MAX, Item, RowRange, WriteId, anchor_item, decode_items, encode_items};
 use super::lock::TransactionId;
 use super::step::{Phase, Step};
@@ -25,6 +25,10 @@ use prost::Message as _;
 const COMMAND_FORMAT: u8 = 1;
 /// Flag: the rows and bytes of an [`UpkeepQuota`] follow the stamp.
 const HAS_QUOTA: u8 = 1;
+/// Flag: the floor of [`VersionBounds`] follows.
+const HAS_FLOOR: u8 = 2;
+/// Flag: a [`Ceiling`] follows.
+const HAS_CEILING: u8 = 4;
 
 /// The content of one Raft entry: writes that are applied in order, each with its own reply.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -45,6 +49,7 @@ pub struct Entry {
     pub(super) fingerprints: Vec<u64>,
     /// `None` in old logs, and in entries that only announce a commit.
     pub(super) quota: Option<UpkeepQuota>,
+    pub(super) versions: VersionBounds,
 }
 
 /// One write of one client.
@@ -214,33 +219,43 @@ impl Command {
     /// Encodes the command without a quota, as in old logs. A leader does that only for the empty command that announces a commit.
     #[must_use]
     pub fn encode(&self) -> Bytes {
-        self.to_bytes(None, 0)
+        self.to_bytes(None, 0, VersionBounds::default())
     }
 
     /// Encodes the command with a quota. The entry may remove `base`, and twice as much as it writes, so
     /// that expiry keeps up with any rate of writes.
     #[must_use]
     pub fn encode_with(&self, base: UpkeepQuota) -> Bytes {
-        self.to_bytes(Some(base), UPKEEP_PER_WRITE)
+        self.encode_within(Some(base), VersionBounds::default())
     }
 
-    /// Encodes the command with a quota that removes nothing, whatever it writes.
+    /// As [`Self::encode_with`], with bounds for versions. Without `base`, the entry removes nothing, whatever it writes.
     #[must_use]
-    pub fn encode_without_upkeep(&self) -> Bytes {
-        self.to_bytes(Some(UpkeepQuota::NONE), 0)
+    pub fn encode_within(&self, base: Option<UpkeepQuota>, versions: VersionBounds) -> Bytes {
+        let per_write = if base.is_some() { UPKEEP_PER_WRITE } else { 0 };
+        self.to_bytes(Some(base.unwrap_or(UpkeepQuota::NONE)), per_write, versions)
     }
 
     /// The quota is `base`, and `per_write` times what the command writes.
-    fn to_bytes(&self, base: Option<UpkeepQuota>, per_write: u64) -> Bytes {
+    fn to_bytes(&self, base: Option<UpkeepQuota>, per_write: u64, versions: VersionBounds) -> Bytes {
         let written_bytes = self.writes.iter().map(Write::bytes_max).sum::<usize>();
-        let mut out = Vec::with_capacity(COMMAND_HEAD_MAX + written_bytes);
-        out.extend_from_slice(&[COMMAND_FORMAT, if base.is_some() { HAS_QUOTA } else { 0 }]);
+        let mut out = Vec::with_capacity(COMMAND_HEAD_MAX + size_of::<VersionBounds>() + written_bytes);
+        let flags = base.map_or(0, |_| HAS_QUOTA)
+            | versions.floor.map_or(0, |_| HAS_FLOOR)
+            | versions.ceiling.map_or(0, |_| HAS_CEILING);
+        out.extend_from_slice(&[COMMAND_FORMAT, flags]);
         put_u64(&mut out, self.stamp);
 
         if let Some(base) = base {
             let written_rows = self.writes.iter().map(|write| write.op.items().len()).sum::<usize>();
             put_varint(&mut out, base.rows.saturating_add(per_write * written_rows as u64));
             put_varint(&mut out, base.bytes.saturating_add(per_write * written_bytes as u64));
+        }
+        if let Some(floor) = versions.floor {
+            put_u64(&mut out, floor);
+        }
+        if let Some(ceiling) = versions.ceiling {
+            ceiling.encode(&mut out);
         }
 
         put_varint(&mut out, self.writes.len() as u64);
@@ -276,13 +291,17 @@ impl Entry {
             return reader.fail("a command of an unknown format");
         }
         let flags = reader.u8()?;
-        if flags & !HAS_QUOTA != 0 {
+        if flags & !(HAS_QUOTA | HAS_FLOOR | HAS_CEILING) != 0 {
             return reader.fail("a command with unknown flags");
         }
         let stamp = reader.u64()?;
         let quota = match flags & HAS_QUOTA {
             0 => None,
             _ => Some(UpkeepQuota { rows: reader.varint()?, bytes: reader.varint()? }),
+        };
+        let versions = VersionBounds {
+            floor: (flags & HAS_FLOOR != 0).then(|| reader.u64()).transpose()?,
+            ceiling: (flags & HAS_CEILING != 0).then(|| Ceiling::decode(&mut reader)).transpose()?,
         };
 
         let count = reader.count()?;
@@ -301,7 +320,7 @@ impl Entry {
             writes.push(Write { session, op });
         }
         reader.end()?;
-        Ok(Self { command: Command { stamp, writes }, fingerprints, quota })
+        Ok(Self { command: Command { stamp, writes }, fingerprints, quota, versions })
     }
 }
 

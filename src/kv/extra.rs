@@ -3,6 +3,10 @@
 //! A partition without any of it has no [`Extra`]: it pays for this with one pointer, and its snapshots have none of
 //! these sections.
 
+mod ceiling;
+
+pub use ceiling::{Ceiling, VersionBounds};
+
 use super::codec::{DecodeError, Reader, mix, put_bytes, put_u64, put_varint};
 use super::etcd::{Etcd, Orders};
 use super::table::{Expiry, Exported, PackedRow, Recorded, RowRef};
@@ -29,6 +33,8 @@ pub(super) struct Extra {
     pub(super) history: Option<Exported>,
     /// Set in the store of etcd's API. It keeps replaced rows without a hold, until they are compacted.
     pub(super) etcd: Option<Etcd>,
+    /// Lies ahead of the partition's time. It ends with the last hold.
+    pub(super) ceiling: Option<Ceiling>,
 }
 
 /// The tag of the section with the holds. A newer feature gets the next free tag.
@@ -39,6 +45,8 @@ const HISTORY: u8 = 2;
 const ETCD: u8 = 3;
 /// The tag of the section with the order of etcd's events. Only commands with `keeps_order` fill it.
 const ETCD_ORDERS: u8 = 4;
+/// The tag of the section with the ceiling.
+const CEILING: u8 = 5;
 
 /// The kind of a hold in its section. Others may follow.
 const WINDOW: u8 = 1;
@@ -80,7 +88,8 @@ impl Extra {
     /// A number that almost surely differs between different states.
     pub(super) fn digest(&self) -> u64 {
         let hold = |(id, hold): (&u64, &Hold)| mix(mix(*id) ^ hold.window_ms);
-        self.holds.iter().map(hold).fold(self.etcd.as_ref().map_or(0, Etcd::digest), u64::wrapping_add)
+        let ceiling = self.ceiling.map(|ceiling| mix(mix(ceiling.until) ^ ceiling.owner));
+        self.holds.iter().map(hold).chain(ceiling).fold(self.etcd.as_ref().map_or(0, Etcd::digest), u64::wrapping_add)
     }
 
     /// Appends one section for each kind of state that there is: its tag, its length, its content.
@@ -109,6 +118,12 @@ impl Extra {
                 out.push(ETCD_ORDERS);
                 put_bytes(out, &etcd.orders.encode());
             }
+        }
+        if let Some(ceiling) = self.ceiling {
+            let mut section = Vec::new();
+            ceiling.encode(&mut section);
+            out.push(CEILING);
+            put_bytes(out, &section);
         }
     }
 
@@ -144,6 +159,10 @@ impl Extra {
                     Some(etcd) => etcd.orders = Orders::decode(&mut section)?,
                     None => return reader.fail("an order of events without a store"),
                 },
+                CEILING => {
+                    extra.ceiling = Some(Ceiling::decode(&mut section)?);
+                    section.end()?;
+                }
                 _ => return reader.fail("a section of an unknown kind"),
             }
         }

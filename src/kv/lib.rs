@@ -26,7 +26,7 @@
 //! | `records` | the locks and new values of the transactions that have not ended |
 //! | `session` | remembers the answers to each client's writes |
 //! | `etcd/` | the revision and the leases of the partition that etcd's API uses |
-//! | `extra` | replicated state that few partitions have, such as holds on replaced rows |
+//! | `extra` | replicated state that few partitions have, such as holds on replaced rows, and a leader's ceiling |
 //! | `state` | all of the above that is replicated, in one struct |
 //! | `snapshot` | encodes the state in chunks while writes go on, and restores it |
 //! | `store/` | [`Store`]: applies entries, reads rows and ranges, removes rows whose time has come |
@@ -105,7 +105,7 @@ pub use etcd::{
     jumps::{ETCD_REVISION_MARGIN, ETCD_REVISION_OF_OLD_COPY, ETCD_REVISION_ROUNDED, etcd_revision_after_copy},
     value::{ETCD_REVISION_MAX, etcd_key_value, etcd_revision_of, is_etcd_value},
 };
-pub use extra::Hold;
+pub use extra::{Ceiling, Hold, VersionBounds};
 pub use footprint::Footprint;
 pub use item::{Action, Item, Lifetime, RowRange, WriteId, anchor_item};
 pub use lock::{Keys, Lock, TransactionId};

@@ -160,8 +160,9 @@ impl RunningSnapshot {
         header.extend_from_slice(MAGIC);
         let changes_until = state.table.history().filter(|_| with_changes).map(|_| state.last_version);
         let has_holds = with_changes && state.table.history().is_some_and(|history| !history.held.is_empty());
+        let has_ceiling = state.extra.as_ref().is_some_and(|extra| extra.ceiling.is_some());
         let format = match changes_until {
-            _ if has_holds || state.records.needs_level_9() => SNAPSHOT_FORMAT_HELD,
+            _ if has_holds || state.records.needs_level_9() || has_ceiling => SNAPSHOT_FORMAT_HELD,
             _ if sessions.has_items() => SNAPSHOT_FORMAT_ITEMS,
             _ if !state.records.is_empty() => SNAPSHOT_FORMAT_RECORDS,
             Some(_) => SNAPSHOT_FORMAT_CHANGES,

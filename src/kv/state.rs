@@ -2,10 +2,11 @@
 
 use super::bounds::Bounds;
 use super::codec::mix;
-use super::extra::Extra;
+use super::extra::{Ceiling, Extra};
 use super::records::Records;
 use super::session::Sessions;
 use super::table::Table;
+use meridian_base::plant::{Bug, planted};
 use meridian_base::{invariant, key::Version};
 
 /// Most changes that the store of etcd's API forgets for each entry. A compaction can make millions needless at once.
@@ -58,12 +59,34 @@ impl State {
         }
     }
 
+    pub(super) fn ceiling(&self) -> Option<Ceiling> {
+        self.extra.as_ref()?.ceiling
+    }
+
+    /// Takes the ceiling of an entry, before anything in it gets a version. A ceiling of another owner ends, and the partition's
+    /// time rises to it.
+    pub(super) fn follow_ceiling(&mut self, new: Option<Ceiling>) {
+        let Some(extra) = &mut self.extra else { return };
+        let mut until = new.map_or(0, |new| new.until);
+        match extra.ceiling {
+            // Entries can overtake each other on their way to the log.
+            Some(old) if new.is_some_and(|new| new.owner == old.owner) => until = until.max(old.until),
+            Some(old) if !planted(Bug::CeilingForgotten) => self.last_version = self.last_version.max(old.until),
+            _ => {}
+        }
+
+        // The neighbour takes over the state as it was sealed, and would not know of a later ceiling.
+        let lasts = until > self.last_version && self.bounds.sealed().is_none();
+        extra.ceiling = new.filter(|_| lasts).map(|new| Ceiling { until, ..new });
+    }
+
     /// Changes the extra state. While there is some afterwards, the table remembers what changes.
     pub(super) fn change_extra(&mut self, change: impl FnOnce(&mut Extra)) {
         let mut extra = self.extra.take().unwrap_or_default();
         change(&mut extra);
         if extra.is_empty() {
             self.table.end_history();
+            self.last_version = self.last_version.max(extra.ceiling.map_or(0, |ceiling| ceiling.until));
         } else {
             self.table.begin_history(self.last_version);
         }

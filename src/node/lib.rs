@@ -143,7 +143,7 @@ pub use upkeep::expiry::write_empty_entry;
 pub use upkeep::load_reports::{decisions_since, query_driver};
 pub use upkeep::news::{tell_leases_ended, wait_for_quota_use};
 pub use upkeep::read_holds::{ScanUse, hold as hold_for_read, hold_for_scan, release as release_for_read};
-pub use upkeep::retention::{close as close_time, close_at_once, hold as hold_history};
+pub use upkeep::retention::{close as close_time, close_at_once, confirm as confirm_time, hold as hold_history};
 pub use verify::{
     before_stop::{check_has_files, secure_files},
     command::{Verified, verify_cluster},

@@ -4,6 +4,8 @@
 //! topic's *feed*, or its watch becomes the feed. A feed is a task that fetches a batch whenever one of its watchers waits. A watcher
 //! that falls [`BATCHES_KEPT`] batches behind the fastest one continues alone from its token. So it delays nobody.
 //!
+//! Waiting changes and batches count in the node's budget for answers.
+//!
 //! Only ordered watches are shared, because one position says all that they have seen.
 //!
 //! Invariant: a watcher joins a feed only if that has sent no change behind the watcher's position.
@@ -16,6 +18,7 @@ use meridian_base::{
 };
 use meridian_client::router::{Router, RowWatch, WatchBatch, WatchPosition};
 use meridian_env as env;
+use meridian_node::{HeldBytes, ResponseBudget};
 use meridian_proto::v1;
 use parking_lot::Mutex;
 use prost::Message as _;
@@ -48,12 +51,14 @@ pub(crate) struct WatchTopics(Mutex<BTreeMap<TopicName, Weak<WatchTopic>>>);
 
 /// Lives as long as it has a watcher.
 struct WatchTopic {
+    budget: Arc<ResponseBudget>,
     all: Arc<WatchTopics>,
     name: TopicName,
     feed: Mutex<Weak<WatchFeed>>,
 }
 
 struct WatchFeed {
+    budget: Arc<ResponseBudget>,
     /// Only the task has a strong sender, so the watchers notice its end.
     sender: broadcast::WeakSender<Result<Arc<FetchedBatch>, Error>>,
     /// Tells the task that a watcher waits.
@@ -75,6 +80,7 @@ pub struct FetchedBatch {
     pub batch: WatchBatch,
     /// Continues behind the batch.
     pub token: Bytes,
+    _held: HeldBytes,
 }
 
 /// What a watcher gets next.
@@ -116,26 +122,45 @@ impl WatchTopics {
         router: &Router<Forwarder>,
         request: v1::WatchRowsRequest,
     ) -> Result<StreamWatcher, Error> {
-        let watch = router.watch(request.clone()).await?;
+        let watch = counted_watch(router, request.clone()).await?;
         let without_token = v1::WatchRowsRequest { token: Bytes::new(), ..request.clone() };
         Ok(StreamWatcher {
             router: router.clone(),
             is_resuming: !request.token.is_empty(),
             request,
-            topic: self.topic((watch.keyspace(), without_token.encode_to_vec())),
+            topic: self.topic((watch.keyspace(), without_token.encode_to_vec()), budget_of(router)),
             source: Some(WatchSource::Own(Box::new(watch))),
         })
     }
 
-    fn topic(self: &Arc<Self>, name: TopicName) -> Arc<WatchTopic> {
+    fn topic(self: &Arc<Self>, name: TopicName, budget: Arc<ResponseBudget>) -> Arc<WatchTopic> {
         let mut topics = self.0.lock();
         if let Some(topic) = topics.get(&name).and_then(Weak::upgrade) {
             return topic;
         }
-        let topic = Arc::new(WatchTopic { all: Arc::clone(self), name: name.clone(), feed: Mutex::default() });
+        let topic = Arc::new(WatchTopic { budget, all: Arc::clone(self), name: name.clone(), feed: Mutex::default() });
         topics.insert(name, Arc::downgrade(&topic));
         topic
     }
+}
+
+fn budget_of(router: &Router<Forwarder>) -> Arc<ResponseBudget> {
+    Arc::clone(router.caller().executor.node.response_budget())
+}
+
+/// A watch that reads ahead only while scans may.
+async fn counted_watch(
+    router: &Router<Forwarder>,
+    request: v1::WatchRowsRequest,
+) -> Result<RowWatch<Forwarder>, Error> {
+    let mut watch = router.watch(request).await?;
+    let budget = budget_of(router);
+    let mut held = budget.hold();
+    watch.set_meter(Box::new(move |bytes| {
+        held.set(bytes);
+        budget.read_ahead_bytes() == 0
+    }));
+    Ok(watch)
 }
 
 impl Drop for WatchTopic {
@@ -163,7 +188,7 @@ impl StreamWatcher {
                 }
                 None => {
                     drop(subscription);
-                    let watch = self.router.watch(self.request.clone()).await?;
+                    let watch = counted_watch(&self.router, self.request.clone()).await?;
                     self.is_resuming = true;
                     self.next_of_own(Box::new(watch)).await?
                 }
@@ -185,13 +210,15 @@ impl StreamWatcher {
             Some(position) => self.topic.join(watch, position),
             None => WatchSource::Own(watch),
         });
-        Ok(Delivery { changes, of: FetchedBatch::new(batch) })
+        Ok(Delivery { changes, of: FetchedBatch::new(batch, &self.topic.budget) })
     }
 }
 
 impl FetchedBatch {
-    fn new(batch: WatchBatch) -> Arc<Self> {
-        Arc::new(Self { token: batch.token(None).unwrap_or_default(), batch })
+    fn new(batch: WatchBatch, budget: &Arc<ResponseBudget>) -> Arc<Self> {
+        let mut held = budget.hold();
+        held.set(batch.changes.iter().map(|change| (size_of_val(change) + change.encoded_len()) as u64).sum());
+        Arc::new(Self { token: batch.token(None).unwrap_or_default(), batch, _held: held })
     }
 }
 
@@ -215,7 +242,8 @@ impl WatchTopic {
 
         let (sender, batches) = broadcast::channel(BATCHES_KEPT);
         let state = Mutex::new(FeedState { last_change: position.clone(), idle_since: Some(Instant::now()) });
-        let feed = Arc::new(WatchFeed { sender: sender.downgrade(), wanted: Notify::new(), state });
+        let budget = Arc::clone(&self.budget);
+        let feed = Arc::new(WatchFeed { budget, sender: sender.downgrade(), wanted: Notify::new(), state });
         *current = Arc::downgrade(&feed);
         let task = Arc::clone(&feed);
         env::spawn(async move {
@@ -240,7 +268,7 @@ impl WatchFeed {
             self.wanted.notified().await;
             self.state.lock().idle_since = None;
             let fetched = match watch.next().await {
-                Ok(batch) => FetchedBatch::new(batch),
+                Ok(batch) => FetchedBatch::new(batch, &self.budget),
                 // A watcher that is ahead of the feed may have lost nothing. Each finds that out by itself.
                 Err(error) if error.kind() == ErrorKind::HistoryCompacted => return,
                 Err(error) => return drop(sender.send(Err(error))),

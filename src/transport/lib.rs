@@ -116,11 +116,13 @@ pub enum Kind {
     Verify = 34,
     /// Asks the leader of a dropped partition to refuse new transactions, and whether the others have ended.
     Unfinished = 35,
+    /// Announces the version of a write to a watched keyspace, or answers that.
+    Floor = 36,
 }
 
 impl Kind {
     /// Every kind.
-    pub const ALL: [Self; 34] = [
+    pub const ALL: [Self; 35] = [
         Self::Ping,
         Self::RaftAppend,
         Self::RaftVote,
@@ -155,6 +157,7 @@ impl Kind {
         Self::Digests,
         Self::Verify,
         Self::Unfinished,
+        Self::Floor,
     ];
 
     /// The usual lane of this kind.
@@ -190,6 +193,7 @@ impl Kind {
                 | Self::LeadershipCheck
                 | Self::LeadershipChecks
                 | Self::Survey
+                | Self::Floor
         )
     }
 

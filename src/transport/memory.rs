@@ -109,7 +109,7 @@ const fn is_order_independent(frame: &Frame) -> bool {
         | Kind::Unfinished
         | Kind::HistoryQuery => true,
         Kind::RaftAppend | Kind::RaftTransfer | Kind::MapChange | Kind::LeaderNotice => false,
-        Kind::LoadReport | Kind::NodeReport | Kind::Clock | Kind::Beat | Kind::LongMapChange => false,
+        Kind::LoadReport | Kind::NodeReport | Kind::Clock | Kind::Beat | Kind::LongMapChange | Kind::Floor => false,
     }
 }
 

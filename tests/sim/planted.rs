@@ -72,8 +72,9 @@ const EARLY: &[&str] = &["lease-ended-early", "row-ended-early"];
 const REVERSION: &str = "panic: follower log reversion";
 
 /// These bugs need orders of messages that a whole cluster produces too rarely. The model of transactions in
-/// `src/kv/tests/protocol.rs` detects them.
-const IN_MODEL: [Bug; 8] = [
+/// `src/kv/tests/protocol.rs` and `src/kv/tests/ceiling.rs` detect them.
+const IN_MODEL: [Bug; 9] = [
+    Bug::CeilingForgotten,
     Bug::SharedLockIgnored,
     Bug::LatePrepareAccepted,
     Bug::SplitCopiesRecords,
@@ -231,6 +232,7 @@ fn provocation(bug: Bug) -> Provocation {
         | Bug::LastCommitIgnoresTimes
         | Bug::LastCommitRepeatsWrite
         | Bug::DeletionWithoutTokens
+        | Bug::CeilingForgotten
         | Bug::AbortedWithoutRefusal) => {
             unreachable!("{bug:?} is in the list of the model")
         }
@@ -246,6 +248,8 @@ fn provocation(bug: Bug) -> Provocation {
         Bug::ChangeReturnsEarly => unreachable!("the drill detects {bug:?}"),
         Bug::PurgedAtOnce => new(5, &[Register], &[], |plan| plan.features.purges = true, &["purge-"]),
         Bug::DeletedRangeUnlocked => new(10, &[Register], &[], |plan| plan.features.deletions = true, &["deletion-"]),
+        Bug::FloorNotRaised => new(5, &[Register], &[], ordered_watches, &["ordered-against-real-time"]),
+        Bug::ConfirmedWithoutFloor => new(20, &[Register], &[], ordered_watches, &["ordered-lost-event"]),
         Bug::TornReads => new(5, &[Transfers], &[], nothing, &["broken-sum", "wrong-count", "not-linearizable"]),
         Bug::BrokenPauseBelieved => {
             new(20, &[Transfers], CUTS, nothing, &["broken-sum", "wrong-count", "not-linearizable"])
@@ -338,6 +342,11 @@ fn simulated() -> impl Iterator<Item = (usize, &'static Bug)> {
         .enumerate()
         .filter(|(_, bug)| **bug != IN_DRILL)
         .filter(|(_, bug)| !IN_MODEL.contains(bug) && OF_ETCD.iter().all(|(other, _)| other != *bug))
+}
+
+fn ordered_watches(plan: &mut Plan) {
+    plan.features.ordered_watch = true;
+    plan.features.ttl = true;
 }
 
 fn bad_endings(plan: &mut Plan) {

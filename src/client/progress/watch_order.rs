@@ -40,17 +40,31 @@ pub(crate) struct Order {
     /// No later change is returned.
     pub(crate) end: Version,
     has_whole_groups: bool,
+    /// While memory is scarce, any waiting change counts as a full buffer, but groups stay whole.
+    pub(crate) saves_memory: bool,
 }
 
 impl Order {
     /// Begins behind a position.
     pub(crate) fn new(returned: ChangesPosition, has_whole_groups: bool) -> Self {
         let wanted = complete(&returned);
-        Self { waiting: BTreeMap::new(), bytes: 0, wanted, returned, end: Version::MAX, has_whole_groups }
+        Self {
+            waiting: BTreeMap::new(),
+            bytes: 0,
+            wanted,
+            returned,
+            end: Version::MAX,
+            has_whole_groups,
+            saves_memory: false,
+        }
     }
 
     pub(crate) fn is_empty(&self) -> bool {
         self.waiting.is_empty()
+    }
+
+    pub(crate) const fn bytes(&self) -> usize {
+        self.bytes
     }
 
     /// Takes the changes of one answer.
@@ -114,8 +128,9 @@ impl Order {
 
     /// Partitions that have sent all changes up to this position are not asked for more now.
     pub(crate) fn enough(&self, lowest: &ChangesPosition) -> ChangesPosition {
+        let has_enough = self.is_full() || self.saves_memory && !self.is_empty();
         match &lowest.key {
-            _ if !self.is_full() => after(self.end),
+            _ if !has_enough => after(self.end),
             Some(key) if !self.has_whole_groups => ChangesPosition { key: Some(successor(key)), ..*lowest },
             None if !self.has_whole_groups => ChangesPosition { version: lowest.version + 1, key: Some(Bytes::new()) },
             _ => after(self.end.min(complete(lowest).saturating_add(1))),
@@ -140,6 +155,18 @@ mod tests {
             ..Default::default()
         };
         all.iter().map(change).collect()
+    }
+
+    #[test]
+    fn with_scarce_memory_only_the_last_partitions_are_asked_and_groups_stay_whole() {
+        let mut order = Order::new(after(4), false);
+        order.saves_memory = true;
+        assert_eq!(order.enough(&after(4)), after(Version::MAX));
+
+        order.add(changes(&[(7, "a"), (7, "b"), (7, "c")], 0));
+        assert_eq!(order.enough(&after(5)), ChangesPosition { version: 6, key: Some(Bytes::new()) });
+        assert_eq!(order.take(&ChangesPosition { version: 7, key: Some("c".into()) }), []);
+        assert_eq!((order.take(&after(7)).len(), order.bytes()), (3, 0));
     }
 
     #[test]

@@ -64,7 +64,7 @@ pub use ranges::{ReadAhead, Renewal, SCAN_RESTARTS_MAX, may_restart, new_iterato
 pub use reach::Reach;
 pub use slow::{reminder, window::Window};
 pub use transact::{positions_of_deletion, positions_of_range};
-pub use watch::{OLDEST_TOKEN_FACT, RowWatch, WatchBatch};
+pub use watch::{MemoryMeter, OLDEST_TOKEN_FACT, RowWatch, WatchBatch};
 
 use self::{dispatcher::REFRESH_MAX, partition_client::PartitionClient};
 use super::{query, routing::Routing};

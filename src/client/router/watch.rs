@@ -58,9 +58,9 @@ const OTHERS_WITHIN: Duration = Duration::from_millis(10);
 const BYTES_ENOUGH: usize = 1 << 20;
 /// Most time to find the keyspace.
 const BEGIN_DEADLINE: Duration = Duration::from_secs(5);
-/// Mean time between two versions that an ordered watch wants, for each watched partition. Each costs every quiet partition an
-/// entry in its log. So one watch causes at most 500 entries per second.
-const WANT_EVERY_PER_CELL: Duration = Duration::from_millis(2);
+/// Mean time between two versions that an ordered watch wants, for each watched partition. Each costs a question to every quiet
+/// partition. So one watch asks at most 2,500 of them per second.
+const WANT_EVERY_PER_CELL: Duration = Duration::from_micros(400);
 /// A watch saves up this much of that time, so that the events of a short burst do not wait.
 const WANT_SAVED_MAX: Duration = Duration::from_secs(1);
 
@@ -76,6 +76,9 @@ struct CellAnswer {
     overdue: Duration,
     result: Result<(Coverage, v1::Changes), Error>,
 }
+
+/// Gets the bytes of the changes that wait for their turn. Returns whether memory is scarce.
+pub type MemoryMeter = Box<dyn FnMut(u64) -> bool + Send + Sync>;
 
 /// A watch that goes on until it is dropped.
 pub struct RowWatch<C: Caller> {
@@ -108,6 +111,7 @@ pub struct RowWatch<C: Caller> {
     waiting: BTreeSet<u64>,
     /// The cells that have a second question.
     asked_twice: BTreeSet<u64>,
+    meter: Option<MemoryMeter>,
 }
 
 /// Changes of one partition, or of all in an ordered watch, and what was seen with them.
@@ -188,6 +192,7 @@ impl<C: Caller> Router<C> {
             want_at: Instant::now(),
             waiting,
             asked_twice,
+            meter: None,
         })
     }
 
@@ -268,6 +273,17 @@ impl<C: Caller> RowWatch<C> {
         self.keyspace.id
     }
 
+    /// Lets a node count the memory of this watch. While that is scarce, only the partitions that are furthest behind are asked.
+    pub fn set_meter(&mut self, meter: MemoryMeter) {
+        self.meter = Some(meter);
+    }
+
+    fn measure(&mut self) {
+        if let Some((order, meter)) = self.order.as_mut().zip(self.meter.as_mut()) {
+            order.saves_memory = meter(order.bytes() as u64);
+        }
+    }
+
     /// Waits for the next changes. The first batch is empty: it comes when the watch has begun for all keys. Later ones
     /// can be empty, too, and bring a newer token. After a watch has continued, one comes at once: a program that watches
     /// for a few seconds at a time must not keep its old token while other rows of the partition change.
@@ -279,7 +295,9 @@ impl<C: Caller> RowWatch<C> {
     /// lasted for half a minute.
     pub async fn next(&mut self) -> Result<WatchBatch, Error> {
         loop {
-            if let Some(batch) = self.ready() {
+            let ready = self.ready();
+            self.measure();
+            if let Some(batch) = ready {
                 return Ok(batch);
             }
             let want_at = self.want();

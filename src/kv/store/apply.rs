@@ -60,13 +60,15 @@ impl Store {
     /// # Panics
     /// If `index` is not higher than that of every entry applied before: an entry must not be applied twice.
     pub fn apply(&mut self, index: u64, entry: &Entry) -> Vec<Reply> {
-        let Entry { command, fingerprints, quota } = entry;
+        let Entry { command, fingerprints, quota, versions } = entry;
         assert_eq!(command.writes.len(), fingerprints.len(), "each write has a fingerprint");
         self.advance(index);
 
         // The next version will be one higher than `last_version`, and must be at least the stamp.
         let last_version = self.state.last_version;
-        self.state.last_version = last_version.max(command.stamp.saturating_sub(1));
+        let floor = versions.floor.unwrap_or(0).min(CLOSE_MAX);
+        self.state.last_version = last_version.max(command.stamp.saturating_sub(1)).max(floor);
+        self.state.follow_ceiling(versions.ceiling.filter(|ceiling| ceiling.until <= CLOSE_MAX));
         self.entry_ms = command.stamp >> VERSION_COUNTER_BITS;
         self.reply_room = ETCD_REPLY_BYTES_MAX;
 

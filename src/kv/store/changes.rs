@@ -130,6 +130,12 @@ impl Store {
         self.state.table.history().into_iter().flat_map(move |history| history.cleared_after(version))
     }
 
+    /// Up to which version its owner may confirm changes from memory.
+    #[must_use]
+    pub fn ceiling(&self) -> Option<crate::Ceiling> {
+        self.state.ceiling()
+    }
+
     /// The hold with this id, if the partition has it.
     #[must_use]
     pub fn hold(&self, id: u64) -> Option<crate::Hold> {

@@ -50,6 +50,7 @@ impl Store {
         if reshape.epoch != self.epoch() || reshape.term != term {
             return None;
         }
+        self.state.follow_ceiling(None);
         let sealed = self.sealed();
         let bounds = &mut self.state.bounds;
         match &reshape.change {
@@ -134,6 +135,7 @@ impl Store {
         }
         let span = Span { start: bounds.span().start.clone(), end: right.bounds.span().end.clone() };
         bounds.change_span(span);
+        right.follow_ceiling(None);
         let right_history = right.table.take_history();
         self.state.table.extend(right.table);
         self.state.sessions.merge(right.sessions);

@@ -1,5 +1,6 @@
 //! Tests of the whole module through its public functions: a log that applies commands, compared with a simple model.
 
+mod ceiling;
 mod command;
 mod etcd;
 mod etcd_import;

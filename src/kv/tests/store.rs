@@ -171,7 +171,11 @@ fn keys_of(row: &Bytes, range: &Span) -> KeySet {
 fn entry_at(ms: u64, ops: Vec<Op>, has_quota: bool) -> Entry {
     let writes = ops.into_iter().map(|op| Write { session: None, op }).collect();
     let command = Command { stamp: version_at(ms), writes };
-    let encoded = if has_quota { command.encode_with(UpkeepQuota::NONE) } else { command.encode_without_upkeep() };
+    let encoded = if has_quota {
+        command.encode_with(UpkeepQuota::NONE)
+    } else {
+        command.encode_within(None, Default::default())
+    };
     Entry::decode(&encoded).unwrap()
 }
 

@@ -2,5 +2,6 @@
 
 pub(crate) mod ahead;
 mod filter;
+pub(crate) mod floors;
 pub(crate) mod hlc;
 pub(crate) mod time;

@@ -203,6 +203,7 @@ impl PartitionMachine {
 
         let before = self.store.last_version();
         let replies = self.store.apply_with_planted_bug(index, entry);
+        self.watchers.note_time(&self.store);
         if !self.watchers.is_empty() {
             // A transaction can commit below `before`. And its end makes the changes final that came after its lock.
             self.watchers.changed(self.store.changed_after(before).chain(self.store.released().into_iter().flatten()));

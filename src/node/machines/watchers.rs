@@ -22,6 +22,11 @@ use std::{
 };
 use tokio::{sync::Notify, time::Instant};
 
+/// The hold that all watchers of a partition share.
+pub(crate) const WATCH_HOLD: u64 = 1;
+/// The hold for `meridian keyspace alter --history`.
+pub(crate) const KEYSPACE_HOLD: u64 = 2;
+
 /// The use of the hold that makes a partition remember changes; see [`crate::upkeep::retention`].
 #[derive(Debug)]
 pub(crate) struct HoldUse {
@@ -53,6 +58,8 @@ pub struct Watchers {
     count: AtomicUsize,
     /// Most bytes of changes that the partition may remember for them; 0 if that is not limited yet.
     history_bytes_max: AtomicU64,
+    /// See [`Self::ordered_time`]. 0 stands for `None`.
+    ordered_time: AtomicU64,
 }
 
 #[derive(Debug, Default)]
@@ -153,6 +160,18 @@ impl Drop for Watcher {
 }
 
 impl Watchers {
+    /// The time of the partition, if a watch may order its changes with those of another one. It takes no lock.
+    pub(crate) fn ordered_time(&self) -> Option<Version> {
+        Some(self.ordered_time.load(Ordering::Acquire)).filter(|time| *time > 0)
+    }
+
+    /// To be called after each entry with writes, before they are answered.
+    pub(super) fn note_time(&self, store: &meridian_kv::Store) {
+        let is_held = store.hold(WATCH_HOLD).is_some() || store.hold(KEYSPACE_HOLD).is_some();
+        let is_ordered = is_held && *store.span() != Span::all();
+        self.ordered_time.store(if is_ordered { store.last_version() } else { 0 }, Ordering::Release);
+    }
+
     /// Registers a request that waits for changes of these keys.
     #[must_use]
     pub fn watch(self: &Arc<Self>, span: Span) -> Watcher {

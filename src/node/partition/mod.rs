@@ -17,6 +17,7 @@
 //! * a write that was handed to Raft is answered "not applied" only if Raft says so;
 //! * writes wait while [`ENTRIES_IN_FLIGHT_MAX`] entries of their partition are in flight, and at most 16,384 wait.
 
+mod confirming;
 mod deferral;
 pub(crate) mod failing_reads;
 mod flight;
@@ -32,7 +33,10 @@ mod room;
 pub(crate) mod traffic;
 
 use super::{
-    clock::time::{CLOCK_POLL, NodeTime},
+    clock::{
+        floors::Floors,
+        time::{CLOCK_POLL, NodeTime},
+    },
     limits::admission::{Admission, PartitionAdmission, WritePermit},
     machines::{
         PartitionMachine,
@@ -47,6 +51,7 @@ use lock_queues::LockQueues;
 use meridian_base::{
     error::{Error, ErrorKind, Hint, Outcome},
     key::{PartitionId, Version},
+    points::{self, Point},
 };
 use meridian_kv as kv;
 use meridian_raft::{Group, LogPosition, Status, WriteError};
@@ -148,6 +153,7 @@ pub(super) struct PartitionContext {
     pub(super) liveness: Liveness,
     pub(super) admission: Arc<Admission>,
     pub(super) proposer: Arc<Proposer>,
+    pub(super) floors: Arc<Floors>,
 }
 
 impl PartitionContext {
@@ -230,10 +236,9 @@ impl Partition {
         self.context.may_stamp(&self.group)
     }
 
-    /// An entry without writes, which removes one quota of the rows that have expired. Call it only if [`Self::may_stamp`].
-    pub(super) fn empty_entry(&self) -> Bytes {
-        let command = kv::Command { stamp: self.context.time.stamp(), writes: Vec::new() };
-        command.encode_with(kv::UpkeepQuota::STEP)
+    /// The version above which the writes of its keyspace lie on this node; 0 if nobody has announced one.
+    pub(crate) fn keyspace_floor(&self) -> Version {
+        self.queue.floor().map_or(0, |floor| floor.get())
     }
 
     /// Says whether empty entries work off a backlog of expired rows. Entries with writes then remove only their own share.
@@ -373,11 +378,11 @@ impl Partition {
         for (writes, bytes) in divide_into_entries(writes) {
             parts.push((writes.len(), self.enqueue(writes, bytes, deferred_until, permit)));
         }
-        self.results_of(parts)
+        self.results_of(parts, permit.deadline())
     }
 
     /// Waits for the proposals of [`Self::write_once`], each of which comes with the number of its writes.
-    async fn results_of(&self, parts: Vec<(usize, Enqueued)>) -> (Results, Vec<(usize, kv::Write)>) {
+    async fn results_of(&self, parts: Vec<(usize, Enqueued)>, deadline: Instant) -> (Results, Vec<(usize, kv::Write)>) {
         let mut results = Vec::with_capacity(parts.iter().map(|(count, _)| count).sum());
         let mut locked = Vec::new();
         for (count, enqueued) in parts {
@@ -391,6 +396,9 @@ impl Partition {
                         let places = (results.len()..).zip(&replies).filter(|(_, reply)| lock_of(reply).is_some());
                         locked.extend(places.map(|(place, _)| place).zip(writes));
                     }
+                    if let Some(time) = self.watchers.ordered_time() {
+                        Box::pin(self.pass_versions(&replies, time, deadline)).await;
+                    }
                     let newest = replies.iter().map(kv::Reply::version).max().unwrap_or_default();
                     results.extend(replies.into_iter().map(|reply| Ok(CommittedWrite { at, newest, reply })));
                 }
@@ -398,6 +406,25 @@ impl Partition {
             }
         }
         (results, locked)
+    }
+
+    /// Waits until later writes to other partitions get higher versions than these. The partition has reached `time`.
+    async fn pass_versions(&self, replies: &[kv::Reply], time: Version, deadline: Instant) {
+        let version_of = |reply: &kv::Reply| match &reply.answer {
+            // Its reply has no version.
+            Ok(kv::Effect::DeleteRange(_)) => time,
+            Ok(kv::Effect::Step(vote)) => match **vote {
+                kv::Vote::Prepared { at: version, .. } | kv::Vote::Committed(version) => version,
+                _ => 0,
+            },
+            _ => reply.version(),
+        };
+
+        let version = replies.iter().map(version_of).max().filter(|version| *version > 0);
+        if let Some((floor, version)) = self.queue.floor().zip(version) {
+            points::pass(Point::FloorAwaited, self.id).await;
+            self.context.floors.pass(floor, version, deadline).await;
+        }
     }
 
     fn enqueue(

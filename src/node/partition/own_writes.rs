@@ -1,10 +1,14 @@
-//! The writes that a leader makes for itself: holds, and the closing of times.
+//! The writes that a leader makes for itself: holds, empty entries, and the closing of times.
 
 use super::Partition;
 use futures_util::future::BoxFuture;
 use meridian_base::error::Error;
 use meridian_kv as kv;
-use tokio::time::Instant;
+use meridian_raft::WriteError;
+use tokio::{
+    sync::oneshot,
+    time::{Instant, timeout_at},
+};
 
 impl Partition {
     /// Writes an operation without a session, and waits until it is applied.
@@ -19,6 +23,27 @@ impl Partition {
             }
             Ok(())
         })
+    }
+
+    /// Writes an entry without writes, which removes one quota of the rows that have expired. Call it only if [`Self::may_stamp`].
+    pub(crate) async fn write_empty(&self, deadline: Instant) -> Result<(), WriteError> {
+        if self.group.needs_waking() {
+            self.group.wake(deadline).await;
+        }
+
+        let command = kv::Command { stamp: self.context.time.stamp(), writes: Vec::new() };
+        let (versions, number) = self.queue.confirmations.begin_entry(command.stamp);
+        let queue = std::sync::Arc::downgrade(&self.queue);
+        let (sender, outcome) = oneshot::channel();
+        self.group.propose(command.encode_within(Some(kv::UpkeepQuota::STEP), versions), move |result| {
+            if let Some((queue, number)) = queue.upgrade().zip(number) {
+                queue.confirmations.end_entry(number, result.as_ref().err());
+            }
+            let _given_up = sender.send(result.map(drop));
+        });
+
+        let outcome = timeout_at(deadline, outcome).await.map_err(|_elapsed| WriteError::Timeout)?;
+        outcome.unwrap_or(Err(WriteError::Stopped { proposed: true }))
     }
 
     /// Writes the holds of ranges that wait for the next entry. If that fails, they go on waiting.

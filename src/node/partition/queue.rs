@@ -5,6 +5,7 @@
 
 use super::{
     PartitionContext, Proposal, ProposalResult,
+    confirming::Confirmations,
     deferral::Deferrals,
     explain_write_error, fits,
     flight::{Flight, Links},
@@ -15,14 +16,16 @@ use super::{
     stopping,
 };
 use crate::{
+    clock::floors::KeyspaceFloor,
     limits::admission::{PartitionAdmission, QUEUE_MAX},
-    machines::{PartitionMachine, lock_waits::LockWaits, range_holds::RangeHolds},
+    machines::{PartitionMachine, lock_waits::LockWaits, range_holds::RangeHolds, watchers::Watchers},
 };
 use bytes::Bytes;
 use meridian_base::{
     error::{Error, ErrorKind, Outcome},
     invariant,
     key::Version,
+    plant::{Bug, planted},
 };
 use meridian_env as env;
 use meridian_kv as kv;
@@ -32,7 +35,7 @@ use meridian_transport::link::SHORT_FRAME_BYTES;
 use parking_lot::Mutex;
 use std::{
     sync::{
-        Arc, Weak,
+        Arc, OnceLock, Weak,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
@@ -44,6 +47,8 @@ use tokio::{
 
 /// While this many partitions of a node have entries in flight, a small entry waits for the one before it.
 const BUSY_PARTITIONS: usize = 8;
+/// An announcement covers this many versions beyond the first one of its entry. An entry that takes more announces again.
+const ANNOUNCED_VERSIONS: Version = 4_096;
 
 pub(super) struct WriteQueue {
     group: Group<PartitionMachine>,
@@ -53,6 +58,9 @@ pub(super) struct WriteQueue {
     lock_waits: Arc<LockWaits>,
     range_holds: Arc<RangeHolds>,
     admission: PartitionAdmission,
+    watchers: Arc<Watchers>,
+    floor: OnceLock<Arc<KeyspaceFloor>>,
+    pub(super) confirmations: Confirmations,
     /// See [`super::Partition::set_expiring`].
     pub(super) is_expiring: AtomicBool,
     state: Mutex<State>,
@@ -113,6 +121,9 @@ impl WriteQueue {
         admission: PartitionAdmission,
     ) -> Arc<Self> {
         Arc::new(Self {
+            watchers: group.read(|machine, _| Arc::clone(machine.watchers())),
+            floor: OnceLock::new(),
+            confirmations: Confirmations::default(),
             group,
             context,
             reservations,
@@ -348,10 +359,16 @@ impl WriteQueue {
             self.range_holds.append_to(&mut writes);
         }
 
+        let (mut versions, unconfirmed) = self.confirmations.begin_entry(stamp);
         let command = kv::Command { stamp, writes };
+        self.order_in_keyspace(&command, &mut versions);
+
         let queue = Arc::downgrade(self);
-        self.group.propose(self.encode(&command), move |mut result| {
+        self.group.propose(self.encode(&command, versions), move |mut result| {
             let Some(queue) = queue.upgrade() else { return };
+            if let Some(number) = unconfirmed {
+                queue.confirmations.end_entry(number, result.as_ref().err());
+            }
             let (writes, holds) = command.writes.split_at(of_callers);
             match &mut result {
                 Ok((_, replies)) => replies.truncate(of_callers),
@@ -368,14 +385,35 @@ impl WriteQueue {
         self.context.time.stamp().min(closed.unwrap_or(Version::MAX))
     }
 
+    /// The floor of the partition's keyspace, as soon as there is one.
+    pub(super) fn floor(&self) -> Option<&Arc<KeyspaceFloor>> {
+        self.floor.get().or_else(|| {
+            let floor = self.context.floors.of_partition(self.group.id())?;
+            Some(self.floor.get_or_init(|| floor))
+        })
+    }
+
+    /// Puts the changes of a command above the floor of their keyspace, and announces their versions if a watch may order them.
+    fn order_in_keyspace(&self, command: &kv::Command, versions: &mut kv::VersionBounds) {
+        let changes_rows =
+            |write: &kv::Write| !write.op.items().is_empty() || matches!(write.op, kv::Op::DeleteRange { .. });
+        let Some(floor) = self.floor().filter(|_| command.writes.iter().any(changes_rows)) else { return };
+        versions.floor = versions.floor.max(Some(floor.get()).filter(|floor| *floor >= command.stamp));
+
+        if let Some(time) = self.watchers.ordered_time().filter(|_| !planted(Bug::FloorNotRaised)) {
+            let first = time.max(command.stamp).max(versions.floor.unwrap_or(0));
+            self.context.floors.announce(floor, first.saturating_add(ANNOUNCED_VERSIONS));
+        }
+    }
+
     /// Encodes a command with the quota of expired rows that it may remove.
-    fn encode(&self, command: &kv::Command) -> Bytes {
+    fn encode(&self, command: &kv::Command, versions: kv::VersionBounds) -> Bytes {
         // An expiry would end each pause. Empty entries remove the rows instead, and take turns with the readers.
         if !self.lock_waits.pauses().is_empty() {
-            return command.encode_without_upkeep();
+            return command.encode_within(None, versions);
         }
         let is_expiring = self.is_expiring.load(Ordering::Relaxed);
-        command.encode_with(if is_expiring { kv::UpkeepQuota::NONE } else { kv::UpkeepQuota::STEP })
+        command.encode_within(Some(if is_expiring { kv::UpkeepQuota::NONE } else { kv::UpkeepQuota::STEP }), versions)
     }
 
     /// Takes what Raft says of an entry.

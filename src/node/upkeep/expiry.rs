@@ -127,7 +127,7 @@ async fn write_stamp(partition: &Partition) -> bool {
 
     let deadline = Instant::now() + ENTRY_DEADLINE;
     let _in_flight = partition.wait_to_expire(deadline).await;
-    let written = partition.group().write(partition.empty_entry(), deadline).await;
+    let written = partition.write_empty(deadline).await;
     if let Err(error) = &written {
         tracing::debug!(partition = %partition.id, ?error, "the log entry that expires rows was not written");
     }

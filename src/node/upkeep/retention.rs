@@ -16,7 +16,14 @@
 //!   memory is.
 
 use super::census::{Census, SLEEPERS_EVERY};
-use crate::{Node, Partition, clock::hlc::AHEAD_MS_MAX, machines::PartitionMachine};
+use crate::{
+    Node, Partition,
+    clock::hlc::AHEAD_MS_MAX,
+    machines::{
+        PartitionMachine,
+        watchers::{KEYSPACE_HOLD, WATCH_HOLD},
+    },
+};
 use meridian_base::{
     error::{Error, ErrorKind},
     key::{VERSION_COUNTER_BITS, Version},
@@ -28,10 +35,6 @@ use meridian_placement::Map;
 use std::{sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep, timeout_at};
 
-/// The hold that all watchers of a partition share.
-const WATCH_HOLD: u64 = 1;
-/// The hold for `meridian keyspace alter --history`.
-const KEYSPACE_HOLD: u64 = 2;
 /// A hold that nobody has used for this long is released.
 const UNUSED_MAX: Duration = Duration::from_secs(600);
 /// Most time to write a release.
@@ -69,21 +72,40 @@ pub async fn hold(node: &Node, partition: &Partition, deadline: Instant) -> Resu
 
 /// Raises the time of a partition. Afterwards only the transactions that are open can change rows at that time or before.
 ///
-/// A reader must not push a partition into the future, so this first waits until the time has come. A time that another partition
-/// is known to have reached counts as come, so that reads work after a wrong clock has raised its versions.
-///
 /// # Errors
 /// As [`close_at_once`]. `TOO_STALE` if the time lies more than a second ahead.
 pub async fn close(node: &Node, partition: &Partition, until: Version, deadline: Instant) -> Result<(), Error> {
     if is_closed(partition, until) || planted(Bug::TimeNotClosed) && !partition.group().is_leader() {
         return Ok(());
     }
+    wait_until_come(node, partition, until, deadline).await?;
+    close_at_once(partition, until, deadline).await
+}
+
+/// As [`close`], for a watch. The time of the partition may stay lower, because the leader confirms from memory where it can.
+///
+/// # Errors
+/// As [`close`].
+pub async fn confirm(node: &Node, partition: &Arc<Partition>, until: Version, deadline: Instant) -> Result<(), Error> {
+    if is_closed(partition, until) {
+        return Ok(());
+    }
+    wait_until_come(node, partition, until, deadline).await?;
+    if partition.confirm_from_memory(until, deadline).await {
+        return Ok(());
+    }
+    close_at_once(partition, until, deadline).await
+}
+
+/// A reader must not push a partition into the future. A time that another partition is known to have reached counts as come, so
+/// that reads work after a wrong clock has raised its versions.
+async fn wait_until_come(node: &Node, partition: &Partition, until: Version, deadline: Instant) -> Result<(), Error> {
     partition.wait_for_clock(deadline).await?;
 
     // The version right after one that a partition has reached counts as come, too.
     let until_ms = (until - 1) >> VERSION_COUNTER_BITS;
     let ahead_ms = until_ms.saturating_sub(node.now_ms());
-    if ahead_ms > 0 && until_ms > node.conditions.latest_partition_ms() {
+    if ahead_ms > 0 && until > partition.keyspace_floor() && until_ms > node.conditions.latest_partition_ms() {
         let wait = Duration::from_millis(ahead_ms);
         if ahead_ms > AHEAD_MS_MAX || Instant::now() + wait > deadline {
             let message =
@@ -93,7 +115,7 @@ pub async fn close(node: &Node, partition: &Partition, until: Version, deadline:
         }
         sleep(wait).await;
     }
-    close_at_once(partition, until, deadline).await
+    Ok(())
 }
 
 /// As [`close`], for a time that another partition has reached. Only nodes may ask for this.

@@ -5,7 +5,8 @@
 //! changes, so the node remembers nothing of it between two requests.
 //!
 //! Waiting requests do not keep a partition awake: they only read what this replica has applied. An ordered watch must also
-//! learn that a quiet partition has no change up to some version (`until`). Only then the leader writes to its log.
+//! learn that a quiet partition has no change up to some version (`until`). The leader confirms that from memory, under a
+//! [ceiling](meridian_kv::Ceiling) that it renews in its log.
 //!
 //! A router asks in the same way for the moment of a snapshot or of a scan. A scan has a hold of its own, which its requests name.
 
@@ -20,7 +21,7 @@ use meridian_base::{
     key::{Span, Tokens, Version},
 };
 use meridian_kv::{Changes, ChangesSpec, Keys, NoChanges, Position, RowChange, RowRef};
-use meridian_node::{ScanUse, Watcher, hold_for_scan, hold_history, release_for_read};
+use meridian_node::{ScanUse, Watcher, confirm_time, hold_for_scan, hold_history, release_for_read};
 use meridian_proto::{op, v1};
 use meridian_telemetry as telemetry;
 use std::time::Duration;
@@ -36,6 +37,17 @@ const RESOLVED_CHECK_EVERY: Duration = Duration::from_millis(10);
 const CHANGES_MAX: usize = 1_000;
 /// Most bytes of keys and values in an answer. A single larger change is sent alone.
 const CHANGES_BYTES_MAX: u64 = 1 << 20;
+
+/// The limits of one look for changes.
+#[derive(Clone, Copy)]
+struct Look {
+    /// 0 if the request sets none.
+    bytes_max: u64,
+    /// From then on, the request is answered without changes.
+    until: Instant,
+    /// The replica has all changes up to this version, even if its time is lower.
+    confirmed: Version,
+}
 
 impl Call<'_> {
     /// Returns the changes that a watcher asks for, or waits for them.
@@ -62,6 +74,7 @@ impl Call<'_> {
         // Registered before the first look, so that no change falls in between.
         let watcher = self.partition.watchers().watch(spec.span.clone());
         let mut must_close = query.until > 0;
+        let mut confirmed = 0;
         loop {
             self.check_reachable()?;
             self.check_not_dropped(&watch.keyspace)?;
@@ -76,11 +89,14 @@ impl Call<'_> {
             if begins {
                 return Box::pin(self.first_position(&point, &query, &spec)).await;
             }
-            if let Some(answer) = self.look(&point, &query, &mut spec, &watcher, (bytes_max, until))? {
+            if let Some(answer) =
+                self.look(&point, &query, &mut spec, &watcher, Look { bytes_max, until, confirmed })?
+            {
                 return Ok(answer);
             }
             if std::mem::take(&mut must_close) {
-                Box::pin(self.reach(query.until)).await?;
+                Box::pin(self.confirm(query.until)).await?;
+                confirmed = query.until;
                 continue;
             }
             let check_at = until.min(Instant::now() + if query.until > 0 { RESOLVED_CHECK_EVERY } else { CHECK_EVERY });
@@ -114,6 +130,14 @@ impl Call<'_> {
         self.wait_until_fresh(Some(v1::ReadOptions { at, ..Default::default() })).await.map(drop)
     }
 
+    /// Makes sure that this replica has all changes up to a version, but for those of open transactions.
+    async fn confirm(&self, until: Version) -> Result<(), Error> {
+        let confirmed = confirm_time(self.node, &self.partition, until, self.deadline).await;
+        confirmed.map_err(|error| as_error_of_read(self.node, &self.partition, error))?;
+        self.partition.group().until_free().await;
+        Ok(())
+    }
+
     /// Looks for changes once. Without any, it moves the position on, and there is no answer before `until`.
     fn look(
         &self,
@@ -121,7 +145,7 @@ impl Call<'_> {
         query: &v1::ChangesQuery,
         spec: &mut ChangesSpec,
         watcher: &Watcher,
-        (bytes_max, until): (u64, Instant),
+        Look { bytes_max, until, confirmed }: Look,
     ) -> Result<Option<v1::ScanReply>, Error> {
         spec.bytes_max = self.answers.page_bytes_max().min(CHANGES_BYTES_MAX);
         if bytes_max > 0 {
@@ -135,7 +159,12 @@ impl Call<'_> {
             {
                 spec.after = Position::after(unchanged_until);
             }
-            store.changes(spec, |change| changes.push(change_to_pb(&change, query)))
+            let mut page = store.changes(spec, |change| changes.push(change_to_pb(&change, query)))?;
+            let is_unlocked = store.changes_until(&page.covered) == store.last_version();
+            if is_unlocked && !page.more && page.position.version < confirmed {
+                page.position = Position::after(confirmed);
+            }
+            Ok(page)
         });
         let page = page.map_err(|none| self.explain(none))?;
         metrics::counter!(telemetry::WATCH_CHANGES_TOTAL).increment(changes.len() as u64);

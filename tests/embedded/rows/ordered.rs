@@ -6,7 +6,7 @@ use meridian::{
     backup::{self, Connected, CreateOptions, FollowOptions, Report, Rows, Target, Timeline},
     client::{Client, Event, Events, Keyspace, Mirror, Row, Time},
     env::Scope,
-    key::{Span, version_at},
+    key::{PartitionId, Span, version_at},
     node::config::{BudgetSettings, NodeConfig},
     proto::v1,
     server::dev::DevConfig,
@@ -68,6 +68,27 @@ async fn changes_come_by_version_past_quiet_partitions_a_split_and_a_dead_leader
     }
     written.sort();
     assert_eq!(seen, written);
+}
+
+#[tokio::test(start_paused = true)]
+async fn quiet_partitions_confirm_from_memory() {
+    let _time = virtual_time();
+    let cluster = Cluster::start(3, 3).await;
+    cluster.create_split("four", &["b", "c", "d"], 3).await;
+    let rows = cluster.client().await.keyspace("four");
+    let mut events = rows.watch(..).events();
+    events.started().await.unwrap();
+
+    // One second of writes to the last partition.
+    let first = PartitionId(cluster.followed("four").await.id);
+    let entries = || cluster.dev.node(0).unwrap().node().unwrap().partition(first).unwrap().group().applied().index;
+    let before = entries();
+    for _ in 0..200 {
+        let version = rows.put("z", "").await.unwrap().version;
+        assert_eq!(group(&mut events).await[0].version, version);
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
+    assert!((10..40).contains(&(entries() - before)), "{} entries", entries() - before);
 }
 
 #[tokio::test(start_paused = true)]

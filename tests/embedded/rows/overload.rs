@@ -99,7 +99,8 @@ async fn a_node_with_full_memory_accepts_deletes_and_then_writes_again() {
         ..RaftSettings::default()
     };
     let cluster = Cluster::start_with(3, 3, NodeConfig { budgets, raft, ..NodeConfig::default() }).await;
-    cluster.create_split("rows", &[], 3).await;
+    // The deletion of all rows is a transaction of both partitions.
+    cluster.create_split("rows", &["000010"], 3).await;
     let partition = cluster.followed("rows").await;
     let before = terms(&cluster, partition.id);
     let mut kv = cluster.kv(0).await;
@@ -148,6 +149,28 @@ async fn a_node_with_full_memory_accepts_deletes_and_then_writes_again() {
     })
     .await;
     assert_eq!(terms(&cluster, partition.id), before, "a leader has changed");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_full_quota_admits_the_deletion_of_a_range_in_several_partitions() {
+    let _time = virtual_time();
+    let cluster = Cluster::start(3, 3).await;
+    cluster.create_split("two", &["m"], 3).await;
+    let client = cluster.client().await;
+    let rows = client.keyspace("two");
+    for key in ["a", "b", "y", "z"] {
+        rows.put(key, "v").await.unwrap();
+    }
+
+    let quota = v1::SetQuotaRequest { keyspace: "two".into(), bytes_max: Some(1), ..Default::default() };
+    client.admin().set_quota(quota).await.unwrap();
+    for key in ["a", "z"] {
+        let refused = eventually("a full quota", async || rows.put(key, "v").await.err()).await;
+        assert_eq!(refused.kind(), ErrorKind::QuotaExceeded);
+    }
+
+    assert_eq!(rows.delete_range("b".."z").await.unwrap(), 2);
+    assert_eq!(rows.count(..).await.unwrap(), 2);
 }
 
 mod real_clock {

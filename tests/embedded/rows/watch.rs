@@ -346,6 +346,17 @@ async fn watchers_of_the_same_rows_share_their_questions_and_one_that_stalls_los
         assert_eq!(seen, written);
     }
     assert!(metrics.sum(meridian::telemetry::WATCH_CHANGES_TOTAL) > fetched, "they have continued by themselves");
+
+    cluster.client().await.admin().drop_keyspace_now("two").await.unwrap();
+    for mut replies in watchers {
+        let ended = timeout(PATIENCE, async {
+            while replies.message().await?.is_some() {}
+            Ok(())
+        })
+        .await
+        .unwrap();
+        assert_eq!(refusal(ended.map(tonic::Response::new)).kind(), ErrorKind::KeyspaceUnknown);
+    }
 }
 
 /// Whether an integer keyspace can be watched, and a range of it.

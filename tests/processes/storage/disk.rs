@@ -5,7 +5,7 @@ mod long_log;
 
 use super::fleet::{Fleet, PATIENCE, eventually};
 use futures_util::{StreamExt as _, stream};
-use meridian::client::ErrorKind;
+use meridian::{client::ErrorKind, proto::v1};
 use std::{fs, path::Path};
 
 const KEYS: usize = 64;
@@ -56,6 +56,8 @@ async fn a_full_disk_refuses_writes_until_rows_are_deleted() {
     const LIMIT: u64 = 192 << 20;
     let mut fleet = Fleet::start(1, &["--set", &format!("disk.bytes_max={LIMIT}")]).await;
     let rows = fleet.client().await.keyspace("default");
+    let split = v1::SplitPartitionRequest { keyspace: "default".into(), partition: 0, at: "k00010".into() };
+    fleet.client().await.admin().split_partition(split).await.unwrap();
     // Replaced and deleted rows go into the history, which must give way.
     fleet.ok(&["keyspace", "alter", "default", "--history", "1h"]);
     let put = async |n: u64| rows.put(format!("k{n:05}"), vec![7; VALUE_BYTES]).deadline(PATIENCE).await;
@@ -86,7 +88,9 @@ async fn a_full_disk_refuses_writes_until_rows_are_deleted() {
     fleet.start_all();
     let count = || async { rows.count(..).deadline(PATIENCE).await.map_err(|error| error.to_string()) };
     assert_eq!(eventually(PATIENCE, "the restarted node", count).await, more.get());
-    for n in 0..more.get() {
+    // This one is a transaction of both partitions.
+    assert_eq!(rows.delete_range(.."k00020").deadline(PATIENCE).await.unwrap(), 20);
+    for n in 20..more.get() {
         rows.delete(format!("k{n:05}")).deadline(PATIENCE).await.unwrap();
     }
     for n in 0..written / 2 {

@@ -32,6 +32,8 @@ const CHAOS_MS: u64 = 11_000;
 const QUIET_MS: u64 = 300;
 /// Each seed that is a multiple of this has the subject [`Subject::Commits`].
 const COMMITS_EVERY: u64 = 8;
+/// Each seed that lies halfway between two of them has the subject [`Subject::Watches`].
+const WATCHES_AT: u64 = COMMITS_EVERY / 2;
 /// Share of the plans with backups, or with reads at a snapshot.
 const SHARE_WITH_HISTORY: f64 = 0.08;
 
@@ -51,6 +53,8 @@ pub(crate) enum Subject {
     Recovery,
     /// Transactions that meet each other's locks, beside splits and merges.
     Commits,
+    /// Ordered watches and deletions of ranges, beside splits and merges.
+    Watches,
 }
 
 impl Subject {
@@ -61,6 +65,7 @@ impl Subject {
             Self::Moves => "move/",
             Self::Recovery => "recovery/",
             Self::Commits => "commit/",
+            Self::Watches => "watch/",
         })
     }
 }
@@ -76,14 +81,18 @@ fn pick<T: Copy>(rng: &mut StdRng, among: &[T]) -> T {
 
 /// The dense plan of a seed.
 pub(crate) fn plan(seed: u64) -> Plan {
-    use Subject::{Commits, Merges, Moves, Recovery, Splits};
+    use Subject::{Commits, Merges, Moves, Recovery, Splits, Watches};
     let rng = &mut stream(seed, "subject");
     let subject = pick(rng, &[Splits, Splits, Splits, Merges, Merges, Moves, Recovery, Recovery]);
-    let subject = if seed.is_multiple_of(COMMITS_EVERY) { Commits } else { subject };
+    let subject = match seed % COMMITS_EVERY {
+        0 => Commits,
+        WATCHES_AT => Watches,
+        _ => subject,
+    };
     let mut plan = plan_about(seed, subject);
 
     // Backups and reads at a snapshot follow the bounds of partitions. Few plans have them, because they take longer.
-    if subject != Recovery && rng.random_bool(SHARE_WITH_HISTORY) {
+    if !matches!(subject, Recovery | Watches) && rng.random_bool(SHARE_WITH_HISTORY) {
         plan.backups = BackupPlan::of(seed).map(|asked| BackupPlan { recovery: None, silence: false, ..asked });
         plan.features.positions = plan.backups.is_none();
         plan.features.reshape = plan.features.positions;
@@ -98,7 +107,7 @@ pub(crate) fn plan_about(seed: u64, subject: Subject) -> Plan {
         // The placement driver must keep its quorum without two nodes.
         Subject::Recovery => 5,
         Subject::Moves => 4,
-        Subject::Splits | Subject::Merges | Subject::Commits => pick(rng, &[3, 3, 4]),
+        Subject::Splits | Subject::Merges | Subject::Commits | Subject::Watches => pick(rng, &[3, 3, 4]),
     };
     let raft = Raft {
         heartbeat_ms: 100,
@@ -131,12 +140,17 @@ pub(crate) fn plan_about(seed: u64, subject: Subject) -> Plan {
         workloads: vec![work(rng, subject)],
         chaos_ms: if ending.is_some() { QUIET_MS } else { CHAOS_MS },
         faults: if ending.is_some() { Vec::new() } else { timeline(rng, subject, nodes) },
-        features: Features::default(),
+        features: features(subject),
         lasting: None,
         spell: None,
         first_node: None,
         dense: Some(Dense { ending }),
     }
+}
+
+fn features(subject: Subject) -> Features {
+    let watches = subject == Subject::Watches;
+    Features { ordered_watch: watches, deletions: watches, reshape: watches, ..Features::default() }
 }
 
 fn work(rng: &mut StdRng, subject: Subject) -> Work {
@@ -169,7 +183,11 @@ fn work(rng: &mut StdRng, subject: Subject) -> Work {
 /// The rows of a quorum are then on two nodes only, so some of these plans take one of the two away, too.
 fn timeline(rng: &mut StdRng, subject: Subject, nodes: u64) -> Vec<Planned> {
     // Snapshots take part in each change of a partition.
-    let others = if subject == Subject::Commits { Vec::new() } else { points_of("snapshot/") };
+    let others = match subject {
+        Subject::Commits => Vec::new(),
+        Subject::Watches => points_of("commit/"),
+        _ => points_of("snapshot/"),
+    };
     let points = [subject.own_points(), others].concat();
     let points: Vec<Point> = points.sample(rng, 3).copied().collect();
     let mut faults = Vec::new();

@@ -1,16 +1,20 @@
 //! Default watches of the shared keyspace. Now and then each continues from its token, as a program does after a restart.
 //!
 //! The first runs in the client library. The others run in one node, where they share their work.
+//! Their events must also follow real time, whichever nodes the writes have gone through.
 
 use super::{
-    context::{Context, pause},
+    context::{Context, key_of, pause},
     writes::{KEYSPACE, Write, Writes},
 };
 use crate::gateways::router;
 use bytes::Bytes;
-use meridian_base::error::{Error, ErrorKind};
+use meridian_base::{
+    error::{Error, ErrorKind},
+    key::version_at,
+};
 use meridian_client::router::WatchBatch;
-use meridian_proto::v1;
+use meridian_proto::{op::Op, v1};
 use parking_lot::Mutex;
 use rand::RngExt as _;
 use std::sync::Arc;
@@ -55,6 +59,29 @@ impl Seen {
         }
         stretch.resolved = stretch.resolved.max(batch.resolved);
         stretch.changes.extend_from_slice(changes);
+    }
+}
+
+/// Writes rows of several partitions one right after the other. Now and then, a client of one node has seen a version that is
+/// ahead of the clocks. The partitions that this node writes to are then ahead of the others.
+pub(super) async fn write_in_turn(context: Arc<Context>, writes: Arc<Writes>) {
+    let rng = &mut context.stream("writes in turn");
+    while context.goes_on() {
+        pause(rng, 300..1_500).await;
+        let ahead = context.any_node(rng).and_then(|n| context.world.life(n)).filter(|_| rng.random_bool(0.3));
+        if let Some(life) = ahead {
+            let node = life.responder.node();
+            node.see(version_at(node.now_ms() + rng.random_range(10..80)));
+        }
+
+        for _ in 0..6 {
+            let key = key_of("turn", rng.random_range(0..8));
+            let write = Write { puts: vec![key.clone()], ..Write::default() };
+            let put = |value| Op::Put(v1::PutRequest { keyspace: KEYSPACE.into(), key, value, ..Default::default() });
+            if !context.has_running_node() || writes.send(&context, rng, write, put).await.is_err() {
+                break;
+            }
+        }
     }
 }
 
@@ -146,6 +173,9 @@ pub(super) async fn judge(context: &Context, writes: &Writes, seen: &Seen) {
     }
     for (stretch, write) in stretches.iter().flat_map(|stretch| writes.iter().map(move |write| (stretch, write))) {
         let Some(version) = write.version.filter(|at| stretch.after < *at && *at <= stretch.resolved) else { continue };
+        if write.follows.as_ref().is_some_and(|(earlier, _)| version <= *earlier) {
+            context.fail("ordered-against-real-time", format!("{write:?}"));
+        }
         let has = |key: &Bytes| stretch.changes.iter().any(|change| change.version == version && change.key == key);
         if !write.puts.iter().chain(write.deletes.iter().filter(|_| write.has_deleted)).all(has) {
             context.fail(

@@ -31,6 +31,9 @@ pub(super) struct Write {
     /// Whether its reply says that it has deleted a row.
     pub(super) has_deleted: bool,
     pub(super) is_refused: bool,
+    /// The highest version that any write had been acknowledged with when this one was sent, and that write's value.
+    pub(super) follows: Option<(u64, Bytes)>,
+    pub(super) is_acknowledged: bool,
 }
 
 /// All writes, by their values.
@@ -48,7 +51,8 @@ impl Writes {
     ) -> Result<(Bytes, Answer), Option<Outcome>> {
         let n = context.any_node(rng).filter(|n| quota::admits(context, *n)).ok_or(Some(Outcome::NotApplied))?;
         let value = Bytes::from(format!("v{}", self.0.lock().len()));
-        self.0.lock().insert(value.clone(), write);
+        let follows = self.last_acknowledged();
+        self.0.lock().insert(value.clone(), Write { follows, ..write });
         let answer = context.send(n, op(value.clone())).await;
         context.world.note(format_args!("{value:?} is written to {KEYSPACE}: {answer:?}"));
         self.0.lock().entry(value.clone()).and_modify(|write| match &answer {
@@ -61,7 +65,14 @@ impl Writes {
             Ok(other) => panic!("wrote, got {other:?}"),
             Err(error) => write.is_refused = error.outcome == Some(Outcome::NotApplied),
         });
+        self.0.lock().entry(value.clone()).and_modify(|write| write.is_acknowledged = answer.is_ok());
         answer.map(|answer| (value, answer)).map_err(|error| error.outcome)
+    }
+
+    fn last_acknowledged(&self) -> Option<(u64, Bytes)> {
+        let all = self.0.lock();
+        let acknowledged = all.iter().filter(|(_, write)| write.is_acknowledged);
+        acknowledged.filter_map(|(value, write)| Some((write.version?, value.clone()))).max()
     }
 
     /// Checks that a write has made this row, and learns the version of that write.
