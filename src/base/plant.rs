@@ -211,8 +211,8 @@ bugs! {
     TimeNotClosed = "time-not-closed", "reads from followers without a closed timestamp", "history (missing write)";
     /// A leader answers a write before the other partitions of a watched keyspace give higher versions.
     FloorNotRaised = "floor-not-raised", "release 0.8", "ordered (a later write comes first)";
-    /// A leader confirms a version from memory, and goes on with the stamps of its own clock.
-    ConfirmedWithoutFloor = "confirmed-without-floor", "a promise that only memory holds", "ordered (lost event)";
+    /// A leader confirms a version from memory while an entry with a lower one is in flight.
+    ConfirmedBeforeEntries = "confirmed-before-entries", "a closed timestamp that overtakes a proposal", "ordered (lost event)";
     /// A new leader gives versions that the one before has confirmed to a watch.
     CeilingForgotten = "ceiling-forgotten", "a lease that ends with its leader", "the model (a change below a confirmed version)";
     /// A difference does not say where rows were removed.

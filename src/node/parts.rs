@@ -30,7 +30,7 @@ use super::{
     saved_map::{SaveMap, SavedMap},
     soft_state::{PlannerSettings, SoftState},
 };
-use crate::clock::floors::{FloorService, Floors};
+use crate::clock::floors::Floors;
 use crate::{
     config::VerifySettings,
     damage::{Damage, doubts::Doubts},
@@ -52,7 +52,7 @@ use meridian_log::{
 use meridian_placement::{Map, diagnosis::Progress, ring::SMALL_CLUSTER_MAX};
 use meridian_raft::{Group, RaftHub};
 use meridian_transport::endpoint::Endpoint;
-use meridian_transport::{Kind, starts::KnownStarts};
+use meridian_transport::starts::KnownStarts;
 use parking_lot::Mutex;
 use std::{
     collections::BTreeMap,
@@ -189,15 +189,7 @@ impl Node {
         let time = NodeTime::new(Arc::clone(&clock), VersionsAhead::load(&*raft.storage.engine));
         let doubts = Doubts::load(&*raft.storage.engine);
         let admission = Admission::new(budgets);
-        let floors = Arc::new(Floors {
-            endpoint: Arc::clone(&endpoint),
-            routing: Arc::clone(&routing),
-            liveness: liveness.clone(),
-            conditions: Arc::clone(&conditions),
-            time: Arc::clone(&time),
-            keyspaces: Mutex::default(),
-        });
-        endpoint.register(Kind::Floor, Arc::new(FloorService(Arc::downgrade(&floors))));
+        let floors = Floors::start(&endpoint, &routing, &liveness, &conditions, &time);
         let context = PartitionContext {
             floors: Arc::clone(&floors),
             time: Arc::clone(&time),

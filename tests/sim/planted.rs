@@ -249,7 +249,7 @@ fn provocation(bug: Bug) -> Provocation {
         Bug::PurgedAtOnce => new(5, &[Register], &[], |plan| plan.features.purges = true, &["purge-"]),
         Bug::DeletedRangeUnlocked => new(10, &[Register], &[], |plan| plan.features.deletions = true, &["deletion-"]),
         Bug::FloorNotRaised => new(5, &[Register], &[], ordered_watches, &["ordered-against-real-time"]),
-        Bug::ConfirmedWithoutFloor => new(20, &[Register], &[], ordered_watches, &["ordered-lost-event"]),
+        Bug::ConfirmedBeforeEntries => new(20, &[Register], &["slow-disk"], ordered_watches, &["ordered-lost-event"]),
         Bug::TornReads => new(5, &[Transfers], &[], nothing, &["broken-sum", "wrong-count", "not-linearizable"]),
         Bug::BrokenPauseBelieved => {
             new(20, &[Transfers], CUTS, nothing, &["broken-sum", "wrong-count", "not-linearizable"])

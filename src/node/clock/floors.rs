@@ -70,12 +70,12 @@ struct FloorMessage {
 
 /// The floors of one node.
 pub(crate) struct Floors {
-    pub(crate) endpoint: Arc<Endpoint>,
-    pub(crate) routing: Arc<Routing>,
-    pub(crate) liveness: Liveness,
-    pub(crate) conditions: Arc<Conditions>,
-    pub(crate) time: Arc<NodeTime>,
-    pub(crate) keyspaces: Mutex<BTreeMap<KeyspaceId, Arc<KeyspaceFloor>>>,
+    endpoint: Arc<Endpoint>,
+    routing: Arc<Routing>,
+    liveness: Liveness,
+    conditions: Arc<Conditions>,
+    time: Arc<NodeTime>,
+    keyspaces: Mutex<BTreeMap<KeyspaceId, Arc<KeyspaceFloor>>>,
 }
 
 /// The floor of one keyspace on this node, and what is known of those on other nodes.
@@ -114,6 +114,26 @@ impl KeyspaceFloor {
 }
 
 impl Floors {
+    /// Answers the announcements of other nodes from now on.
+    pub(crate) fn start(
+        endpoint: &Arc<Endpoint>,
+        routing: &Arc<Routing>,
+        liveness: &Liveness,
+        conditions: &Arc<Conditions>,
+        time: &Arc<NodeTime>,
+    ) -> Arc<Self> {
+        let floors = Arc::new(Self {
+            endpoint: Arc::clone(endpoint),
+            routing: Arc::clone(routing),
+            liveness: liveness.clone(),
+            conditions: Arc::clone(conditions),
+            time: Arc::clone(time),
+            keyspaces: Mutex::default(),
+        });
+        endpoint.register(Kind::Floor, Arc::new(FloorService(Arc::downgrade(&floors))));
+        floors
+    }
+
     pub(crate) fn level(&self) -> &ClusterLevel {
         self.endpoint.feature_level()
     }
@@ -245,7 +265,7 @@ impl Floors {
 }
 
 /// Receives the frames of [`Kind::Floor`].
-pub(crate) struct FloorService(pub(crate) Weak<Floors>);
+struct FloorService(Weak<Floors>);
 
 impl Service for FloorService {
     fn handle(&self, from: NodeId, body: Bytes, _reply: Reply) {

@@ -51,7 +51,7 @@ impl Confirmations {
         promised.entries += 1;
         let number = promised.entries;
         promised.open.insert(number);
-        let floor = Some(promised.floor).filter(|floor| *floor >= stamp && !planted(Bug::ConfirmedWithoutFloor));
+        let floor = Some(promised.floor).filter(|floor| *floor >= stamp);
         (kv::VersionBounds { floor, ceiling: Some(ceiling) }, Some(number))
     }
 
@@ -87,7 +87,7 @@ impl Confirmations {
     fn owner_after(&self, last_entry: u64) -> Option<u64> {
         let promised = self.0.lock();
         let have_ended = promised.open.first().is_none_or(|first| *first > last_entry);
-        promised.ceiling.filter(|_| have_ended).map(|ceiling| ceiling.owner)
+        promised.ceiling.filter(|_| have_ended || planted(Bug::ConfirmedBeforeEntries)).map(|ceiling| ceiling.owner)
     }
 }
 

@@ -79,7 +79,8 @@ async fn quiet_partitions_confirm_from_memory() {
     let mut events = rows.watch(..).events();
     events.started().await.unwrap();
 
-    // One second of writes to the last partition.
+    // Only the last partition is written to. The first one renews its ceiling every 50 ms.
+    let began = tokio::time::Instant::now();
     let first = PartitionId(cluster.followed("four").await.id);
     let entries = || cluster.dev.node(0).unwrap().node().unwrap().partition(first).unwrap().group().applied().index;
     let before = entries();
@@ -88,7 +89,9 @@ async fn quiet_partitions_confirm_from_memory() {
         assert_eq!(group(&mut events).await[0].version, version);
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    assert!((10..40).contains(&(entries() - before)), "{} entries", entries() - before);
+    let renewals = began.elapsed().as_millis() as u64 / 50;
+    let logged = entries() - before;
+    assert!(renewals < 50 && logged.abs_diff(renewals) <= 5, "{logged} entries, {renewals} renewals");
 }
 
 #[tokio::test(start_paused = true)]

@@ -21,6 +21,8 @@ use std::sync::Arc;
 use tokio::time::timeout_at;
 
 pub(super) const WATCHERS: usize = 3;
+/// With two, a write is in flight while a watch asks for the version of another one.
+pub(super) const WRITERS: usize = 2;
 
 /// The changes from a beginning without a token until `HISTORY_COMPACTED`, or until the end of the run.
 struct Stretch {
@@ -64,10 +66,10 @@ impl Seen {
 
 /// Writes rows of several partitions one right after the other. Now and then, a client of one node has seen a version that is
 /// ahead of the clocks. The partitions that this node writes to are then ahead of the others.
-pub(super) async fn write_in_turn(context: Arc<Context>, writes: Arc<Writes>) {
-    let rng = &mut context.stream("writes in turn");
+pub(super) async fn write_in_turn(context: Arc<Context>, writes: Arc<Writes>, number: usize) {
+    let rng = &mut context.stream(&format!("writes in turn {number}"));
     while context.goes_on() {
-        pause(rng, 300..1_500).await;
+        pause(rng, 200..1_500).await;
         let ahead = context.any_node(rng).and_then(|n| context.world.life(n)).filter(|_| rng.random_bool(0.3));
         if let Some(life) = ahead {
             let node = life.responder.node();
