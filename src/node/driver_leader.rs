@@ -194,7 +194,10 @@ impl Leader {
         let now = Instant::now();
         let led_for = now.duration_since(*self.began.get_or_insert(now));
         let unfit_for = |id| node.conditions.without_files_for(id).max(node.conditions.stalled_for(id));
-        let absence = |id| unfit_for(id).max(node.liveness.absence(id));
+        // A node that has stopped is still in contact for a second. A move to it would block its partition's splits and merges.
+        let stopping =
+            |id| node.conditions.told_by(id, |told| told.is_stopping == Some(true))?.then_some(Duration::ZERO);
+        let absence = |id| unfit_for(id).max(node.liveness.absence(id)).or_else(|| stopping(id));
         self.alive_since.retain(|id, _| absence(*id).is_none());
         let mut health = |id: NodeId| {
             if let Some(silence) = absence(id) {
@@ -221,5 +224,26 @@ impl Leader {
             behind: node.conditions.behind(),
             ..placement::Liveness::default()
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{peers::condition::Condition, testing};
+    use prost::Message as _;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_node_that_stops_gets_no_replica_although_it_is_still_in_contact() {
+        let map = testing::formed_state().map().clone();
+        let check = async |node: Arc<Node>| {
+            let health_if = |is_stopping| {
+                let told = Condition { is_stopping: Some(is_stopping), ..Condition::default() };
+                node.conditions.receive(node.id(), &told.encode_to_vec());
+                Leader::default().health(&node, &node.routing.map()).health[&node.id()]
+            };
+            assert_eq!([false, true].map(health_if), [Health::Alive { for_ms: 0 }, Health::Silent { for_ms: 0 }]);
+        };
+        testing::Disk::new().run_node(1, map, 0, check).await;
     }
 }
