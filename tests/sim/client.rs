@@ -24,15 +24,22 @@ pub(crate) async fn ask(world: &World, n: u64, op: Op, patience: Duration) -> Re
     let request = op::Request { id: 0, deadline_ms: 0, route: None, op: Some(op) };
     let deadline = Instant::now() + patience;
     let responder = life.responder;
-    let asked = life.scope.enter(|| spawn(async move { responder.answer(request, deadline).await }));
-    let answer = match asked.await {
+    let mut asked = life.scope.enter(|| spawn(async move { responder.answer(request, deadline).await }));
+    let (ended, is_late) = match tokio::time::timeout_at(deadline + LATE, &mut asked).await {
+        Ok(ended) => (ended, false),
+        // A process that stands still keeps no deadline.
+        Err(_late) if life.scope.is_paused() => (asked.await, false),
+        Err(_late) => (asked.await, true),
+    };
+
+    let answer = match ended {
         Ok(answer) => answer,
         Err(ended) if ended.is_cancelled() => {
             Err(Error::new(ErrorKind::Unreachable, format!("node {n} crashed")).outcome(Outcome::Unknown))
         }
         Err(panicked) => std::panic::resume_unwind(panicked.into_panic()),
     };
-    assert!(Instant::now() <= deadline + LATE, "an answer came {:?} late: {answer:?}", Instant::now() - deadline);
+    assert!(!is_late, "an answer came {:?} late: {answer:?}", Instant::now() - deadline);
     answer
 }
 

@@ -297,8 +297,7 @@ impl Running {
         if features.ordered_watch {
             let watch = |(number, seen)| spawn(ordered::watch(context(), Arc::clone(seen), number));
             this.following.extend(this.ordered.iter().enumerate().map(watch));
-            let write = |number| spawn(ordered::write_in_turn(context(), Arc::clone(&this.writes), number));
-            this.working.extend((0..ordered::WRITERS).map(write));
+            this.working.push(spawn(ordered::write_in_bursts(context(), Arc::clone(&this.writes))));
         }
         if features.mirror {
             this.following.push(spawn(mirror::follow(context(), Arc::clone(&this.writes), Arc::clone(&this.mirror))));

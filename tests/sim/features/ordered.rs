@@ -9,6 +9,7 @@ use super::{
 };
 use crate::gateways::router;
 use bytes::Bytes;
+use futures_util::future::join_all;
 use meridian_base::{
     error::{Error, ErrorKind},
     key::version_at,
@@ -16,13 +17,13 @@ use meridian_base::{
 use meridian_client::router::WatchBatch;
 use meridian_proto::{op::Op, v1};
 use parking_lot::Mutex;
-use rand::RngExt as _;
+use rand::{RngExt as _, rngs::StdRng};
 use std::sync::Arc;
 use tokio::time::timeout_at;
 
 pub(super) const WATCHERS: usize = 3;
-/// With two, a write is in flight while a watch asks for the version of another one.
-pub(super) const WRITERS: usize = 2;
+/// With several, a write is in flight while a watch asks for the version of another one.
+const WRITERS: usize = 3;
 
 /// The changes from a beginning without a token until `HISTORY_COMPACTED`, or until the end of the run.
 struct Stretch {
@@ -64,25 +65,32 @@ impl Seen {
     }
 }
 
-/// Writes rows of several partitions one right after the other. Now and then, a client of one node has seen a version that is
-/// ahead of the clocks. The partitions that this node writes to are then ahead of the others.
-pub(super) async fn write_in_turn(context: Arc<Context>, writes: Arc<Writes>, number: usize) {
-    let rng = &mut context.stream(&format!("writes in turn {number}"));
+/// Lets all writers begin at once. Now and then, a client of one node has seen a version that is ahead of the clocks. The
+/// partitions that this node writes to are then ahead of the others.
+pub(super) async fn write_in_bursts(context: Arc<Context>, writes: Arc<Writes>) {
+    let rng = &mut context.stream("bursts");
+    let mut writers: Vec<_> =
+        (0..WRITERS).map(|number| context.stream(&format!("writer {number} of bursts"))).collect();
     while context.goes_on() {
-        pause(rng, 200..1_500).await;
+        pause(rng, 300..1_500).await;
         let ahead = context.any_node(rng).and_then(|n| context.world.life(n)).filter(|_| rng.random_bool(0.3));
         if let Some(life) = ahead {
             let node = life.responder.node();
             node.see(version_at(node.now_ms() + rng.random_range(10..80)));
         }
 
-        for _ in 0..6 {
-            let key = key_of("turn", rng.random_range(0..8));
-            let write = Write { puts: vec![key.clone()], ..Write::default() };
-            let put = |value| Op::Put(v1::PutRequest { keyspace: KEYSPACE.into(), key, value, ..Default::default() });
-            if !context.has_running_node() || writes.send(&context, rng, write, put).await.is_err() {
-                break;
-            }
+        join_all(writers.iter_mut().map(|rng| write_in_turn(&context, &writes, rng))).await;
+    }
+}
+
+/// Writes rows of several partitions, one right after the other.
+async fn write_in_turn(context: &Context, writes: &Writes, rng: &mut StdRng) {
+    for _ in 0..4 {
+        let key = key_of("turn", rng.random_range(0..8));
+        let write = Write { puts: vec![key.clone()], ..Write::default() };
+        let put = |value| Op::Put(v1::PutRequest { keyspace: KEYSPACE.into(), key, value, ..Default::default() });
+        if !context.has_running_node() || writes.send(context, rng, write, put).await.is_err() {
+            return;
         }
     }
 }
