@@ -2,6 +2,7 @@
 
 pub(crate) mod confirm;
 pub(crate) mod copies;
+pub(crate) mod detour;
 pub(crate) mod fence;
 pub(crate) mod offer;
 pub(crate) mod sender;

@@ -20,6 +20,7 @@ use crate::{
     health,
     leadership::leaders,
     limits::quotas::Size,
+    maps::detour::MapDetour,
     peers::{
         condition::{PartitionAhead, UNHEARD_IN_LARGE_MAX},
         liveness::PING_EVERY,
@@ -56,6 +57,7 @@ pub(crate) async fn run(node: Weak<Node>) {
     let (mut purger, mut full_members) = (Purger::default(), FullMembers::default());
     let mut symptoms = Symptoms::default();
     let mut loading = LoadingWatch::default();
+    let mut detour = MapDetour::default();
     let Some(ping_now) = node.upgrade().map(|this| Arc::clone(&this.ping_now)) else { return };
     loop {
         tokio::select! {
@@ -81,6 +83,7 @@ pub(crate) async fn run(node: Weak<Node>) {
         full_members.look(&this, &followers.behind());
         crate::verify::report::publish(&this);
         purger.look(&this, &map);
+        detour.look(&this, &map, &partners.nodes);
         pings::send(&this, &map, &measure_quotas(&this, &map, &census));
         news::post(&this, &map);
         // Without a map, it does not know yet whether there are others.
