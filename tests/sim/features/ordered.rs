@@ -61,7 +61,13 @@ impl Seen {
             context.fail("ordered-out-of-order", format!("after {}: {changes:?} of {batch:?}", stretch.resolved));
         }
         stretch.resolved = stretch.resolved.max(batch.resolved);
-        stretch.changes.extend_from_slice(changes);
+
+        // A slice would keep its whole answer in the budget of a node.
+        stretch.changes.extend(changes.iter().map(|change| v1::RowChange {
+            key: Bytes::copy_from_slice(&change.key),
+            value: Bytes::copy_from_slice(&change.value),
+            ..change.clone()
+        }));
     }
 }
 
