@@ -82,7 +82,7 @@ impl Shape {
 /// Whether a frame has the same effect whenever it arrives. That holds for answers, of which the endpoint takes the
 /// first, and for requests that senders repeat or whose receivers keep no order. It does not hold for log entries to
 /// append, which must stay in order with heartbeats, nor for news such as changes of the map, of which the latest
-/// counts.
+/// counts. A floor must arrive before the clock that follows it.
 const fn is_order_independent(frame: &Frame) -> bool {
     match frame.kind {
         _ if frame.reply => true,

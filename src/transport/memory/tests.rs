@@ -190,7 +190,7 @@ async fn only_frames_whose_order_does_not_matter_are_duplicated_or_reordered() {
             let news = matches!(
                 kind,
                 Kind::MapChange | Kind::LeaderNotice | Kind::LoadReport | Kind::NodeReport | Kind::Clock
-            ) || matches!(kind, Kind::Beat | Kind::LongMapChange);
+            ) || matches!(kind, Kind::Beat | Kind::LongMapChange | Kind::Floor);
             let ordered = (news || matches!(kind, Kind::RaftAppend | Kind::RaftTransfer)) && !reply;
             assert_eq!(ordered, arrived == (0..200).collect::<Vec<_>>(), "{kind:?} {reply}: {arrived:?}");
             assert_eq!(arrived.iter().collect::<BTreeSet<_>>().len(), 200, "none is lost");
