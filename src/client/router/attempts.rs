@@ -363,8 +363,10 @@ impl Attempts {
         let asked: Vec<String> =
             self.errors.iter().map(|(node, error)| format!("{node}: {}", error.kind().as_str())).collect();
         let asked = asked.join(", ");
-        // An answer of a node tells more than a connection that failed.
-        let telling = self.errors.values().find(|error| !is_contact_lost(error.kind())).or(self.last.as_ref());
+
+        // An answer of a node tells more than a connection that failed, and that of a member more than that of a former one.
+        let answers = self.errors.values().filter(|error| !is_contact_lost(error.kind()));
+        let telling = answers.min_by_key(|error| error.kind() == ErrorKind::WrongPartition).or(self.last.as_ref());
         let error = match (self.last.as_ref().filter(|last| is_same_everywhere(last)).or(telling), self.no_quorum()) {
             (Some(last), _) if is_same_everywhere(last) => last.clone(),
             (None, _) if self.count > 0 => Error::new(

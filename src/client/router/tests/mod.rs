@@ -141,6 +141,23 @@ async fn without_a_quorum_a_request_fails_within_a_second_and_names_what_still_w
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_answer_of_a_former_member_does_not_hide_that_of_the_new_one() {
+    let (router, fake) = ordered(&[]);
+    put(&router, "a").await.unwrap();
+    {
+        let mut state = fake.state.lock();
+        state.partitions[0].members = vec![3];
+        state.partitions[0].leader = None;
+        state.no_quorum.insert(1);
+        state.version += 1;
+    }
+
+    let error = get(&router, "a", v1::Consistency::Linearizable).await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::NoQuorum, "{error}");
+    assert!(format!("{error:?}").contains("n1: WRONG_PARTITION"), "{error:?}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_silent_node_costs_one_attempt_and_is_then_asked_last() {
     let (router, fake) = ordered(&[]);
     fake.state.lock().put("a", "1");
