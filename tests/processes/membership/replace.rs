@@ -6,6 +6,10 @@ use super::{
 };
 use crate::processes::advice::command_in;
 use futures_util::{StreamExt as _, future::join_all, stream};
+use meridian::{
+    feature::Level,
+    proto::internal::{ReplicaLog, ResumeRequest, internode_client::InternodeClient},
+};
 use rustix::process::{Pid, WaitOptions, waitpid};
 use std::{
     fs,
@@ -14,6 +18,7 @@ use std::{
     time::Duration,
 };
 use tokio::net::{TcpListener, TcpStream};
+use tonic::transport::Channel;
 
 /// A process that ends with the test.
 struct Running(Child);
@@ -139,6 +144,38 @@ async fn an_old_copy_that_lacks_acknowledged_entries_is_refused() {
     fleet.start_all();
     fleet.healthy().await;
     assert_eq!(rows.count(..).deadline(PATIENCE).await.unwrap(), 64);
+}
+
+/// The length of the whole log is unknown to a node that has just started, or if the process runs 0.8.
+#[tokio::test]
+#[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
+async fn a_leader_refuses_a_replica_that_lacks_entries_which_it_has_acknowledged() {
+    let mut fleet = Fleet::start(3, &[]).await;
+    fleet.ok(&["node", "drain", &fleet.address(2)]);
+    fleet.ok(&["kv", "put", "k", "v"]);
+    crate::processes::storage::rescue::replicated(&fleet).await;
+    let client = fleet.client().await;
+    let map = client.admin().map();
+    fleet.terminate(2).await;
+
+    let node = map.nodes().values().find(|node| node.address == fleet.address(2)).unwrap();
+    let partition = map.partitions_of(map.keyspace_by_name("default").unwrap().id).next().unwrap();
+    let replica = partition.replica_on(node.id).unwrap().id.0;
+    let resume = ResumeRequest {
+        cluster_id: client.cluster_id().unwrap(),
+        uuid: node.uuid.clone(),
+        node: node.id.0,
+        feature_level: Level::LATEST.number(),
+        logs: vec![ReplicaLog { partition: partition.id.0, replica, last_index: 0, term: 0 }],
+        ..Default::default()
+    };
+
+    let mut refusals = Vec::new();
+    for index in 0..2 {
+        let channel = Channel::from_shared(format!("http://{}", fleet.address(index))).unwrap().connect_lazy();
+        refusals.extend(InternodeClient::new(channel).resume(resume.clone()).await.err());
+    }
+    assert!(matches!(&refusals[..], [one] if one.message().contains("has acknowledged the log")), "{refusals:?}");
 }
 
 /// Connects each client of a proxy to an address, after the other nodes have had time to answer.
