@@ -79,8 +79,8 @@ type KvClient interface {
 	ScanStream(ctx context.Context, in *ScanRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[ScanReply], error)
 	// Counts the rows of a range. No rows are sent.
 	Count(ctx context.Context, in *CountRequest, opts ...grpc.CallOption) (*CountReply, error)
-	// Watches the rows of a range: sends every change, in the order of each key. With `ordered`, all changes of a
-	// transaction come in one reply. The stream has no end; after an error, continue with the token of the last reply.
+	// Watches the rows of a range: sends every change, in the order of versions and with whole transactions, unless the
+	// request says `unordered`. The stream has no end; after an error, continue with the token of the last reply.
 	WatchRows(ctx context.Context, in *WatchRowsRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[WatchRowsReply], error)
 	// Finds a time at which all rows of some keyspaces can be read, for five minutes: set it as `ReadOptions.at`. It shows a
 	// state that they had during the call. Nothing needs to be closed.
@@ -335,8 +335,8 @@ type KvServer interface {
 	ScanStream(*ScanRequest, grpc.ServerStreamingServer[ScanReply]) error
 	// Counts the rows of a range. No rows are sent.
 	Count(context.Context, *CountRequest) (*CountReply, error)
-	// Watches the rows of a range: sends every change, in the order of each key. With `ordered`, all changes of a
-	// transaction come in one reply. The stream has no end; after an error, continue with the token of the last reply.
+	// Watches the rows of a range: sends every change, in the order of versions and with whole transactions, unless the
+	// request says `unordered`. The stream has no end; after an error, continue with the token of the last reply.
 	WatchRows(*WatchRowsRequest, grpc.ServerStreamingServer[WatchRowsReply]) error
 	// Finds a time at which all rows of some keyspaces can be read, for five minutes: set it as `ReadOptions.at`. It shows a
 	// state that they had during the call. Nothing needs to be closed.

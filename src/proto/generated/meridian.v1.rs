@@ -1938,8 +1938,8 @@ pub mod kv_client {
             req.extensions_mut().insert(GrpcMethod::new("meridian.v1.Kv", "Count"));
             self.inner.unary(req, path, codec).await
         }
-        /// Watches the rows of a range: sends every change, in the order of each key. With `ordered`, all changes of a
-        /// transaction come in one reply. The stream has no end; after an error, continue with the token of the last reply.
+        /// Watches the rows of a range: sends every change, in the order of versions and with whole transactions, unless the
+        /// request says `unordered`. The stream has no end; after an error, continue with the token of the last reply.
         pub async fn watch_rows(
             &mut self,
             request: impl tonic::IntoRequest<super::WatchRowsRequest>,
