@@ -87,7 +87,7 @@ pub struct FetchedBatch {
 pub struct Delivery {
     /// The changes of the batch that it has not seen.
     pub changes: Vec<v1::RowChange>,
-    /// The batch, which other watchers may get too.
+    /// The batch, which other watchers may get too. Its changes count in the budget until it is dropped.
     pub of: Arc<FetchedBatch>,
 }
 
@@ -200,25 +200,25 @@ impl StreamWatcher {
     }
 
     async fn next_of_own(&mut self, mut watch: Box<RowWatch<Forwarder>>) -> Result<Delivery, Error> {
-        let mut batch = watch.next().await?;
-        let changes = std::mem::take(&mut batch.changes);
+        let mut fetched = FetchedBatch::new(watch.next().await?, &self.topic.budget);
+        let changes = std::mem::take(&mut fetched.batch.changes);
 
         // The first batch after a token is empty, however old the token is.
         let is_current = !std::mem::take(&mut self.is_resuming) && changes.len() < FEW_CHANGES;
         let has_company = Arc::strong_count(&self.topic) > 1;
-        self.source = Some(match batch.end.clone().filter(|_| is_current && has_company) {
+        self.source = Some(match fetched.batch.end.clone().filter(|_| is_current && has_company) {
             Some(position) => self.topic.join(watch, position),
             None => WatchSource::Own(watch),
         });
-        Ok(Delivery { changes, of: FetchedBatch::new(batch, &self.topic.budget) })
+        Ok(Delivery { changes, of: Arc::new(fetched) })
     }
 }
 
 impl FetchedBatch {
-    fn new(batch: WatchBatch, budget: &Arc<ResponseBudget>) -> Arc<Self> {
+    fn new(batch: WatchBatch, budget: &Arc<ResponseBudget>) -> Self {
         let mut held = budget.hold();
         held.set(batch.changes.iter().map(|change| (size_of_val(change) + change.encoded_len()) as u64).sum());
-        Arc::new(Self { token: batch.token(None).unwrap_or_default(), batch, _held: held })
+        Self { token: batch.token(None).unwrap_or_default(), batch, _held: held }
     }
 }
 
@@ -268,7 +268,7 @@ impl WatchFeed {
             self.wanted.notified().await;
             self.state.lock().idle_since = None;
             let fetched = match watch.next().await {
-                Ok(batch) => FetchedBatch::new(batch, &self.budget),
+                Ok(batch) => Arc::new(FetchedBatch::new(batch, &self.budget)),
                 // A watcher that is ahead of the feed may have lost nothing. Each finds that out by itself.
                 Err(error) if error.kind() == ErrorKind::HistoryCompacted => return,
                 Err(error) => return drop(sender.send(Err(error))),

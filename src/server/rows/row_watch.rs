@@ -48,7 +48,13 @@ pub(crate) async fn watch_rows(
             (false, true) => vec![reply],
             (false, false) => small_replies_of(reply, |position| of.batch.token(Some(position))),
         };
-        Ok::<_, Error>(Some((stream::iter(replies).map(Ok), watch)))
+
+        // The replies count in the budget for as long as a slow caller lets them wait.
+        let replies = stream::iter(replies).map(move |reply| {
+            let _counted = &of;
+            Ok(reply)
+        });
+        Ok::<_, Error>(Some((replies, watch)))
     });
     let messages = replies.try_flatten();
     Ok(messages.map(move |message| {
