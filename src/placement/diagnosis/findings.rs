@@ -179,6 +179,8 @@ pub(super) fn repair(view: &View<'_>, stopped: &[&Partition]) -> String {
     }
 }
 
+const WATCHES_WAIT: &str = "Ordered watches of these keys wait, and other writes to a watched keyspace are slower";
+
 fn no_quorum(view: &View<'_>, figures: &Figures) -> Option<Finding> {
     let stopped = figures.without_quorum();
     let partitions: Vec<&Partition> = stopped.iter().filter_map(|id| view.map.partition(*id)).collect();
@@ -190,7 +192,7 @@ fn no_quorum(view: &View<'_>, figures: &Figures) -> Option<Finding> {
         dead if dead == count => "No reads either".to_owned(),
         _ => format!("EVENTUAL reads only, and none from {}", words::partitions(dead)),
     };
-    let details = format!("{reads}: {}", words::partitions(&stopped));
+    let details = format!("{reads}: {}. {WATCHES_WAIT}", words::partitions(&stopped));
     let has_driver = view.map.driver().is_some_and(|driver| !view.has_lost_majority(driver));
     let details = match partitions.iter().find(|partition| view.has_lost_majority(partition)) {
         None => details,

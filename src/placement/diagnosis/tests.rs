@@ -104,6 +104,7 @@ fn a_lost_quorum_comes_first_and_names_the_nodes_to_start() {
         let problems = found.problems();
         assert!(
             problems[0].contains("EVENTUAL reads only")
+                && problems[0].contains("Ordered watches of these keys wait")
                 && problems[0].contains("`meridian cluster recover` continues from n1"),
             "{problems:?}"
         );
