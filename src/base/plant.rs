@@ -211,6 +211,10 @@ bugs! {
     TimeNotClosed = "time-not-closed", "reads from followers without a closed timestamp", "history (missing write)";
     /// A leader answers a write before the other partitions of a watched keyspace give higher versions.
     FloorNotRaised = "floor-not-raised", "release 0.8", "ordered (a later write comes first)";
+    /// A leader gives versions without the leases of the other nodes, and without reading their floors.
+    FloorNotRead = "floor-not-read", "a local read without a lease", "a scenario (a later write comes first)";
+    /// A node follows the wall clocks although it does not hear the nodes whose writes a watch orders with its own.
+    DividedClockSlews = "divided-clock-slews", "causal reversal", "a scenario (a later write comes first)";
     /// A leader confirms a version from memory while an entry with a lower one is in flight.
     ConfirmedBeforeEntries = "confirmed-before-entries", "a closed timestamp that overtakes a proposal", "ordered (lost event)";
     /// A new leader gives versions that the one before has confirmed to a watch.

@@ -222,16 +222,10 @@ impl Command {
         self.to_bytes(None, 0, VersionBounds::default())
     }
 
-    /// Encodes the command with a quota. The entry may remove `base`, and twice as much as it writes, so
-    /// that expiry keeps up with any rate of writes.
+    /// Encodes the command with a quota, and with bounds for versions. The entry may remove `base`, and twice as much as it writes, so
+    /// that expiry keeps up with any rate of writes. Without `base`, it removes nothing.
     #[must_use]
-    pub fn encode_with(&self, base: UpkeepQuota) -> Bytes {
-        self.encode_within(Some(base), VersionBounds::default())
-    }
-
-    /// As [`Self::encode_with`], with bounds for versions. Without `base`, the entry removes nothing, whatever it writes.
-    #[must_use]
-    pub fn encode_within(&self, base: Option<UpkeepQuota>, versions: VersionBounds) -> Bytes {
+    pub fn encode_with(&self, base: Option<UpkeepQuota>, versions: VersionBounds) -> Bytes {
         let per_write = if base.is_some() { UPKEEP_PER_WRITE } else { 0 };
         self.to_bytes(Some(base.unwrap_or(UpkeepQuota::NONE)), per_write, versions)
     }

@@ -94,6 +94,9 @@ pub(crate) const OF_ETCD: [(Bug, &str); 5] = [
     (Bug::RenewedLeaseEnds, "lease-ended-early"),
 ];
 
+/// The scenarios in `clocks::watch_order` detect these bugs.
+const OF_WATCH_ORDER: [Bug; 2] = [Bug::FloorNotRead, Bug::DividedClockSlews];
+
 /// No workload of the simulation judges when administrative calls take effect. A drill in `tests/drill` detects this bug.
 const IN_DRILL: Bug = Bug::ChangeReturnsEarly;
 
@@ -245,6 +248,7 @@ fn provocation(bug: Bug) -> Provocation {
         ),
         Bug::RepairedReplicaVotesEarly => new(10, &[Register], &[], changed_rows, &["lost-", "logs-differ", REVERSION]),
         Bug::LeaseOfOwnLength => new(10, &[Register], &[], one_long_lease, STALE),
+        Bug::FloorNotRead | Bug::DividedClockSlews => unreachable!("a scenario detects {bug:?}"),
         Bug::ChangeReturnsEarly => unreachable!("the drill detects {bug:?}"),
         Bug::PurgedAtOnce => new(5, &[Register], &[], |plan| plan.features.purges = true, &["purge-"]),
         Bug::DeletedRangeUnlocked => new(10, &[Register], &[], |plan| plan.features.deletions = true, &["deletion-"]),
@@ -340,7 +344,7 @@ fn simulated() -> impl Iterator<Item = (usize, &'static Bug)> {
     Bug::ALL
         .iter()
         .enumerate()
-        .filter(|(_, bug)| **bug != IN_DRILL)
+        .filter(|(_, bug)| **bug != IN_DRILL && !OF_WATCH_ORDER.contains(bug))
         .filter(|(_, bug)| !IN_MODEL.contains(bug) && OF_ETCD.iter().all(|(other, _)| other != *bug))
 }
 

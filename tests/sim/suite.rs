@@ -59,6 +59,7 @@ pub(crate) fn trials() -> Vec<Trial> {
         catching_up::SCENARIOS,
         checks::SCENARIOS,
         clocks::SCENARIOS,
+        clocks::watch_order::SCENARIOS,
         dense::contention::SCENARIOS,
         damage::SCENARIOS,
         dense::scenarios::SCENARIOS,

@@ -12,7 +12,7 @@ fn apply(log: &mut Log, ops: Vec<Op>, versions: VersionBounds) -> Vec<Reply> {
     let writes = ops.into_iter().map(|op| Write { session: None, op }).collect();
     let command = Command { stamp: version_at(log.now_ms), writes };
     log.index += 1;
-    log.store.apply(log.index, &Entry::decode(&command.encode_within(Some(UpkeepQuota::STEP), versions)).unwrap())
+    log.store.apply(log.index, &Entry::decode(&command.encode_with(Some(UpkeepQuota::STEP), versions)).unwrap())
 }
 
 fn next_version(log: &mut Log, versions: VersionBounds) -> Version {

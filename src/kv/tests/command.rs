@@ -221,7 +221,7 @@ proptest! {
 
 #[test]
 fn a_quota_has_these_bytes() {
-    let bytes = Command { stamp: 1, writes: Vec::new() }.encode_with(UpkeepQuota::STEP);
+    let bytes = Command { stamp: 1, writes: Vec::new() }.encode_with(Some(UpkeepQuota::STEP), Default::default());
     assert_eq!(meridian_base::key::hex(&bytes), "01010100000000000000800480802000");
     assert_eq!(Entry::decode(&bytes).unwrap().quota, Some(UpkeepQuota { rows: 512, bytes: 512 << 10 }));
 }

@@ -171,11 +171,7 @@ fn keys_of(row: &Bytes, range: &Span) -> KeySet {
 fn entry_at(ms: u64, ops: Vec<Op>, has_quota: bool) -> Entry {
     let writes = ops.into_iter().map(|op| Write { session: None, op }).collect();
     let command = Command { stamp: version_at(ms), writes };
-    let encoded = if has_quota {
-        command.encode_with(UpkeepQuota::NONE)
-    } else {
-        command.encode_within(None, Default::default())
-    };
+    let encoded = command.encode_with(has_quota.then_some(UpkeepQuota::NONE), Default::default());
     Entry::decode(&encoded).unwrap()
 }
 

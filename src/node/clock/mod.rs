@@ -2,6 +2,7 @@
 
 pub(crate) mod ahead;
 mod filter;
+mod floor_hosts;
 pub(crate) mod floors;
 pub(crate) mod hlc;
 pub(crate) mod time;

@@ -8,6 +8,7 @@
 //! | at the start | follows the wall clock, or the newest version on the disk if that is later and [was not ahead](super::ahead) |
 //! | for the first ten seconds, until this node has met others, and for two seconds after a jump in that time | is set to the median of the nodes that have run for longer; if there are none, of the clocks with which all nodes have begun |
 //! | later | moves towards the median of all wall clocks, by at most a twentieth of the time that passes |
+//! | while a watched keyspace is [divided](super::floors) | stays |
 //!
 //! Nodes tell each other both of their clocks with every ping. So one wrong wall clock among three does not matter at
 //! all, and if most of them are set to another time, all nodes follow together and slowly.
@@ -90,6 +91,8 @@ struct Steering {
     /// Since when it knows enough clocks for a median.
     median_since: Option<Duration>,
     others: BTreeMap<NodeId, Told>,
+    /// See [`NodeTime::hold_offset`].
+    holds_offset: bool,
 }
 
 impl Steering {
@@ -124,6 +127,7 @@ impl NodeTime {
             has_met_others: false,
             median_since: None,
             others: BTreeMap::new(),
+            holds_offset: false,
         };
         let (offset_ms, is_checked) = (AtomicI64::new(begin), AtomicBool::new(false));
         Arc::new(Self {
@@ -142,6 +146,11 @@ impl NodeTime {
             return self.clock.wall_ms();
         }
         (millis(self.clock.elapsed()) + self.offset_ms.load(Ordering::Relaxed)).max(0).cast_unsigned()
+    }
+
+    /// The time of the monotonic clock, which also counts a suspension of the machine.
+    pub(crate) fn elapsed(&self) -> Duration {
+        self.clock.elapsed()
     }
 
     /// A stamp that is later than every one before. Until the clock is checked, it only tells the time.
@@ -215,6 +224,20 @@ impl NodeTime {
         heard.map(|told| (millis(now) + told.time).max(0).cast_unsigned()).fold(own_ms, u64::min)
     }
 
+    /// As [`Self::earliest_ms`], without the clocks that are still being set, and with those that a held offset has kept.
+    pub(crate) fn earliest_settled_ms(&self) -> u64 {
+        let steering = self.steering.lock();
+        let settled = steering.others.values().filter(|told| told.is_settled).map(|told| told.time);
+        let offset = settled.fold(self.offset_ms.load(Ordering::Relaxed), i64::min);
+        (millis(self.clock.elapsed()) + offset).max(0).cast_unsigned()
+    }
+
+    /// Stops or resumes following the wall clocks. Meanwhile, the clocks of silent nodes are not forgotten. If those nodes do the
+    /// same, each side knows the time of the other.
+    pub(crate) fn hold_offset(&self, holds: bool) {
+        self.steering.lock().holds_offset = holds;
+    }
+
     /// What this node tells the others of its clocks.
     pub(crate) fn notice(&self) -> Bytes {
         let steering = self.steering.lock();
@@ -232,7 +255,7 @@ impl NodeTime {
         let now = self.clock.elapsed();
         let passed = now.saturating_sub(std::mem::replace(&mut steering.steered, now));
         // A node that falls silent must not change the median while the clock is still set at once.
-        if !steering.is_starting(now) {
+        if !steering.is_starting(now) && !steering.holds_offset {
             steering.others.retain(|_, told| now.saturating_sub(told.heard) < HEARD_MAX);
         }
         let before = self.offset_ms.load(Ordering::Relaxed);
@@ -259,6 +282,8 @@ impl NodeTime {
                 steering.starting_until = steering.starting_until.max(now + STEADY);
             }
             after
+        } else if steering.holds_offset {
+            before
         } else {
             let walls = steering.others.values().map(|told| told.filtered_wall.offset());
             let goal = median(walls.chain([own_wall]), before);

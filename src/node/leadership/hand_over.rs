@@ -95,6 +95,7 @@ pub async fn hand_over_all(node: &Node) {
             sleep(STOP_POLL).await;
         }
     }
+    node.floors.end_leases();
 }
 
 /// Whether another node can lead a group, and none is known to. An election that is under way may still choose this node,

@@ -153,12 +153,15 @@ impl PartitionMachine {
     /// Replicates `store`. Splits add their children to `new_children`.
     #[must_use]
     pub fn new(store: kv::Store, new_children: Arc<NewChildren>) -> Self {
+        let watchers = Arc::<Watchers>::default();
+        watchers.note_time(&store);
+
         Self {
             store,
             new_children,
             claims: Arc::default(),
             unconfirmed_child: Weak::new(),
-            watchers: Arc::default(),
+            watchers,
             lock_waits: Arc::default(),
             loaded: Arc::default(),
             trail: Mutex::default(),
@@ -332,6 +335,7 @@ impl PartitionMachine {
     }
 
     fn wake_all(&self) {
+        self.watchers.note_time(&self.store);
         self.watchers.wake_all();
         self.lock_waits.wake();
     }

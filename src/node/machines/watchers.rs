@@ -165,7 +165,7 @@ impl Watchers {
         Some(self.ordered_time.load(Ordering::Acquire)).filter(|time| *time > 0)
     }
 
-    /// To be called after each entry with writes, before they are answered.
+    /// To be called after each change of the store, before its writes are answered.
     pub(super) fn note_time(&self, store: &meridian_kv::Store) {
         let is_held = store.hold(WATCH_HOLD).is_some() || store.hold(KEYSPACE_HOLD).is_some();
         let is_ordered = is_held && *store.span() != Span::all();

@@ -8,6 +8,7 @@
 use super::Partition;
 use meridian_base::{
     feature::Level,
+    invariant,
     key::{Version, version_at},
     plant::{Bug, planted},
     points::{self, Point},
@@ -16,11 +17,13 @@ use meridian_env as env;
 use meridian_kv as kv;
 use meridian_raft::WriteError;
 use parking_lot::Mutex;
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, ops::RangeInclusive, sync::Arc, time::Duration};
 use tokio::time::{Instant, timeout_at};
 
 /// A new ceiling lies this far ahead of the clock. After a hand-over or a split, versions can be ahead by as much.
-const CEILING_AHEAD_MS: u64 = 100;
+const CEILING_AHEAD_MS: RangeInclusive<u64> = 100..=400;
+/// Within those bounds, it lasts for this many log rounds, so that its renewal at half time is applied before it ends.
+const CEILING_LOG_ROUNDS: u64 = 4;
 /// Most time to write a ceiling.
 const RENEWAL_DEADLINE: Duration = Duration::from_secs(1);
 
@@ -57,7 +60,8 @@ impl Confirmations {
 
     pub(super) fn end_entry(&self, number: u64, error: Option<&WriteError>) {
         let mut promised = self.0.lock();
-        promised.open.remove(&number);
+        let was_open = promised.open.remove(&number);
+        invariant!(was_open, "an entry holds back confirmations until it ends");
 
         // The entry may still be committed. The next ceiling has another owner, so this entry cannot slip below it.
         if matches!(error, Some(WriteError::Discarded | WriteError::Timeout | WriteError::Stopped { proposed: true })) {
@@ -73,13 +77,16 @@ impl Confirmations {
     }
 
     /// Gives the next entries a new ceiling if half of the old one is used up. Returns whether it has.
-    fn renew_ceiling(&self, now_ms: u64) -> bool {
+    fn renew_ceiling(&self, now_ms: u64, log_round: Duration) -> bool {
+        let wanted_ms = CEILING_LOG_ROUNDS * log_round.as_millis() as u64;
+        let ahead_ms = wanted_ms.clamp(*CEILING_AHEAD_MS.start(), *CEILING_AHEAD_MS.end());
+
         let ceiling = &mut self.0.lock().ceiling;
-        if ceiling.is_some_and(|ceiling| ceiling.until > version_at(now_ms + CEILING_AHEAD_MS / 2)) {
+        if ceiling.is_some_and(|ceiling| ceiling.until > version_at(now_ms + ahead_ms / 2)) {
             return false;
         }
         let owner = ceiling.map_or_else(env::random_u64, |ceiling| ceiling.owner);
-        *ceiling = Some(kv::Ceiling { owner, until: version_at(now_ms + CEILING_AHEAD_MS) });
+        *ceiling = Some(kv::Ceiling { owner, until: version_at(now_ms + ahead_ms) });
         true
     }
 
@@ -87,6 +94,7 @@ impl Confirmations {
     fn owner_after(&self, last_entry: u64) -> Option<u64> {
         let promised = self.0.lock();
         let have_ended = promised.open.first().is_none_or(|first| *first > last_entry);
+        invariant!(last_entry <= promised.entries, "entries that have not begun get the floor");
         promised.ceiling.filter(|_| have_ended || planted(Bug::ConfirmedBeforeEntries)).map(|ceiling| ceiling.owner)
     }
 }
@@ -101,7 +109,7 @@ impl Partition {
 
         let confirmations = &self.queue.confirmations;
         let last_entry = confirmations.raise_floor(until);
-        let is_renewed = confirmations.renew_ceiling(self.context.time.now_ms());
+        let is_renewed = confirmations.renew_ceiling(self.context.time.now_ms(), self.group.commit_time());
         points::pass(Point::Confirming, self.id).await;
         if confirmations.owner_after(last_entry).is_none() {
             let _late = timeout_at(deadline, self.queue.flushed()).await;
@@ -130,11 +138,22 @@ impl Partition {
 mod tests {
     use super::*;
 
+    const QUICK: Duration = Duration::from_millis(1);
+
+    #[test]
+    fn a_ceiling_outlasts_slow_log_rounds() {
+        for (log_round_ms, until_ms) in [(1, 100), (60, 240), (5_000, 400)] {
+            let confirmations = Confirmations::default();
+            confirmations.renew_ceiling(0, Duration::from_millis(log_round_ms));
+            assert_eq!(confirmations.begin_entry(0).0.ceiling.unwrap().until, version_at(until_ms));
+        }
+    }
+
     #[test]
     fn a_version_waits_for_the_entries_without_its_floor() {
         let confirmations = Confirmations::default();
         assert_eq!(confirmations.begin_entry(version_at(1)), Default::default());
-        assert!(confirmations.renew_ceiling(1) && !confirmations.renew_ceiling(50));
+        assert!(confirmations.renew_ceiling(1, QUICK) && !confirmations.renew_ceiling(50, QUICK));
 
         let (early, number) = confirmations.begin_entry(version_at(2));
         let last_entry = confirmations.raise_floor(version_at(9));
@@ -149,11 +168,11 @@ mod tests {
     #[test]
     fn an_entry_with_an_unknown_outcome_ends_the_ceiling() {
         let confirmations = Confirmations::default();
-        confirmations.renew_ceiling(1);
+        confirmations.renew_ceiling(1, QUICK);
         let (bounds, number) = confirmations.begin_entry(version_at(2));
         confirmations.end_entry(number.unwrap(), Some(&WriteError::Discarded));
 
-        assert!(confirmations.renew_ceiling(3));
+        assert!(confirmations.renew_ceiling(3, QUICK));
         assert_ne!(confirmations.owner_after(1).unwrap(), bounds.ceiling.unwrap().owner);
     }
 }

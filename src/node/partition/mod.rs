@@ -75,6 +75,9 @@ pub const ENTRY_WRITES_MAX: usize = 1024;
 /// Most bytes of keys and values in one entry. A single larger write has an entry of its own.
 pub const ENTRY_BYTES_MAX: usize = 1 << 20;
 
+/// A replica whose stored entries are not committed this long after it was opened counts as one without a quorum.
+const FIRST_LEADER_WITHIN: std::time::Duration = std::time::Duration::from_secs(10);
+
 /// A write whose log entry was applied. `kv` may still have refused it.
 #[derive(Debug)]
 pub struct CommittedWrite {
@@ -102,6 +105,8 @@ fn lock_of(reply: &kv::Reply) -> Option<&kv::Lock> {
 
 /// Writes that go into one entry, perhaps together with other proposals.
 struct Proposal {
+    /// Counts the proposals of a queue from 1. The queue sets it.
+    number: u64,
     writes: Vec<kv::Write>,
     bytes: usize,
     deadline: Instant,
@@ -123,6 +128,8 @@ pub struct Partition {
     /// contains it.
     pub(super) known_from: u64,
     group: Group<PartitionMachine>,
+    /// The end of its log when the replica was opened, and the time of that.
+    opened: (LogPosition, Instant),
     queue: Arc<WriteQueue>,
     admission: PartitionAdmission,
     context: PartitionContext,
@@ -212,6 +219,7 @@ impl Partition {
         Arc::new(Self {
             id,
             known_from,
+            opened: (group.last_log(), Instant::now()),
             group,
             queue,
             admission,
@@ -239,6 +247,18 @@ impl Partition {
     /// The version above which the writes of its keyspace lie on this node; 0 if nobody has announced one.
     pub(crate) fn keyspace_floor(&self) -> Version {
         self.queue.floor().map_or(0, |floor| floor.get())
+    }
+
+    /// Its time, if a watch may order its changes with those of another partition.
+    pub(crate) fn ordered_time(&self) -> Option<Version> {
+        self.watchers.ordered_time()
+    }
+
+    /// Whether entries with which the replica was opened wait for a leader that commits or removes them.
+    pub(crate) fn is_applying_stored_entries(&self) -> bool {
+        let (stored, opened_at) = self.opened;
+        let applied = self.group.applied();
+        applied.index < stored.index && applied.term <= stored.term && opened_at.elapsed() < FIRST_LEADER_WITHIN
     }
 
     /// Says whether empty entries work off a backlog of expired rows. Entries with writes then remove only their own share.
@@ -390,14 +410,18 @@ impl Partition {
                 Ok(answer) => answer.await.unwrap_or_else(|_dropped| Err(stopping(self.id).outcome(Outcome::Unknown))),
                 Err(error) => Err(error),
             };
+            let result = match (result, self.watchers.ordered_time()) {
+                (Ok(applied), Some(time)) => {
+                    Box::pin(self.pass_versions(&applied.1, time, deadline)).await.map(|()| applied)
+                }
+                (result, _) => result,
+            };
+
             match result {
                 Ok((at, replies, writes)) => {
                     if !writes.is_empty() {
                         let places = (results.len()..).zip(&replies).filter(|(_, reply)| lock_of(reply).is_some());
                         locked.extend(places.map(|(place, _)| place).zip(writes));
-                    }
-                    if let Some(time) = self.watchers.ordered_time() {
-                        Box::pin(self.pass_versions(&replies, time, deadline)).await;
                     }
                     let newest = replies.iter().map(kv::Reply::version).max().unwrap_or_default();
                     results.extend(replies.into_iter().map(|reply| Ok(CommittedWrite { at, newest, reply })));
@@ -409,7 +433,7 @@ impl Partition {
     }
 
     /// Waits until later writes to other partitions get higher versions than these. The partition has reached `time`.
-    async fn pass_versions(&self, replies: &[kv::Reply], time: Version, deadline: Instant) {
+    async fn pass_versions(&self, replies: &[kv::Reply], time: Version, deadline: Instant) -> Result<(), Error> {
         let version_of = |reply: &kv::Reply| match &reply.answer {
             // Its reply has no version.
             Ok(kv::Effect::DeleteRange(_)) => time,
@@ -421,10 +445,11 @@ impl Partition {
         };
 
         let version = replies.iter().map(version_of).max().filter(|version| *version > 0);
-        if let Some((floor, version)) = self.queue.floor().zip(version) {
-            points::pass(Point::FloorAwaited, self.id).await;
-            self.context.floors.pass(floor, version, deadline).await;
-        }
+        let Some((floor, version)) = self.queue.floor().zip(version) else { return Ok(()) };
+        points::pass(Point::FloorAwaited, self.id).await;
+
+        let passed = self.context.floors.pass(floor, self.id, version, deadline);
+        self.queue.unless_quorum_is_lost(passed, Outcome::Unknown).await?
     }
 
     fn enqueue(
@@ -439,6 +464,7 @@ impl Partition {
         }
         let (answer, receiver) = oneshot::channel();
         self.queue.push(Proposal {
+            number: 0,
             writes,
             bytes,
             deadline: permit.deadline(),

@@ -1,20 +1,24 @@
 //! The writes that a leader makes for itself: holds, empty entries, and the closing of times.
 
 use super::Partition;
+use crate::machines::watchers::{KEYSPACE_HOLD, WATCH_HOLD};
 use futures_util::future::BoxFuture;
-use meridian_base::error::Error;
+use meridian_base::{error::Error, key::Span};
 use meridian_kv as kv;
 use meridian_raft::WriteError;
-use tokio::{
-    sync::oneshot,
-    time::{Instant, timeout_at},
-};
+use std::sync::Arc;
+use tokio::time::Instant;
 
 impl Partition {
     /// Writes an operation without a session, and waits until it is applied.
     #[inline(never)]
     pub(crate) fn write_own(&self, op: kv::Op, deadline: Instant) -> BoxFuture<'_, Result<(), Error>> {
         Box::pin(async move {
+            // The writes behind this hold are in the history of a watch, also those that are proposed before it is applied.
+            let is_for_watches = matches!(op, kv::Op::Hold { id: WATCH_HOLD | KEYSPACE_HOLD, .. });
+            let has_neighbours = || self.group.read(|machine, _| *machine.store().span() != Span::all());
+            let _coming = (is_for_watches && has_neighbours()).then(|| Arc::clone(&self.queue.coming_holds));
+
             let write = kv::Write { session: None, op };
             let mut permit = self.write_permit(deadline);
             permit.admit(&write, 0)?;
@@ -33,17 +37,15 @@ impl Partition {
 
         let command = kv::Command { stamp: self.context.time.stamp(), writes: Vec::new() };
         let (versions, number) = self.queue.confirmations.begin_entry(command.stamp);
-        let queue = std::sync::Arc::downgrade(&self.queue);
-        let (sender, outcome) = oneshot::channel();
-        self.group.propose(command.encode_within(Some(kv::UpkeepQuota::STEP), versions), move |result| {
+        let queue = Arc::downgrade(&self.queue);
+        let end_entry = move |error: Option<&WriteError>| {
             if let Some((queue, number)) = queue.upgrade().zip(number) {
-                queue.confirmations.end_entry(number, result.as_ref().err());
+                queue.confirmations.end_entry(number, error);
             }
-            let _given_up = sender.send(result.map(drop));
-        });
+        };
 
-        let outcome = timeout_at(deadline, outcome).await.map_err(|_elapsed| WriteError::Timeout)?;
-        outcome.unwrap_or(Err(WriteError::Stopped { proposed: true }))
+        let command = command.encode_with(Some(kv::UpkeepQuota::STEP), versions);
+        self.group.write_awake(command, deadline, end_entry).await.map(drop)
     }
 
     /// Writes the holds of ranges that wait for the next entry. If that fails, they go on waiting.

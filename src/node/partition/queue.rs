@@ -21,6 +21,7 @@ use crate::{
     machines::{PartitionMachine, lock_waits::LockWaits, range_holds::RangeHolds, watchers::Watchers},
 };
 use bytes::Bytes;
+use futures_util::future::join;
 use meridian_base::{
     error::{Error, ErrorKind, Outcome},
     invariant,
@@ -60,6 +61,8 @@ pub(super) struct WriteQueue {
     admission: PartitionAdmission,
     watchers: Arc<Watchers>,
     floor: OnceLock<Arc<KeyspaceFloor>>,
+    /// Each hold for watchers that is being written has a clone of this.
+    pub(super) coming_holds: Arc<()>,
     pub(super) confirmations: Confirmations,
     /// See [`super::Partition::set_expiring`].
     pub(super) is_expiring: AtomicBool,
@@ -70,6 +73,8 @@ pub(super) struct WriteQueue {
 struct State {
     waiting: Vec<Proposal>,
     waiting_writes: usize,
+    /// The number of proposals so far.
+    proposals: u64,
     in_flight: Vec<Entry>,
     /// The number of entries so far.
     entries: u64,
@@ -123,6 +128,7 @@ impl WriteQueue {
         Arc::new(Self {
             watchers: group.read(|machine, _| Arc::clone(machine.watchers())),
             floor: OnceLock::new(),
+            coming_holds: Arc::default(),
             confirmations: Confirmations::default(),
             group,
             context,
@@ -155,6 +161,8 @@ impl WriteQueue {
         }
         proposal.deferred_until.take_if(|_| state.deferrals.has_hurried(&proposal.writes));
         state.waiting_writes += proposal.writes.len();
+        state.proposals += 1;
+        proposal.number = state.proposals;
         state.waiting.push(proposal);
         self.offer(&mut state);
         Ok(())
@@ -267,8 +275,8 @@ impl WriteQueue {
         taken
     }
 
-    /// Takes the first of the waiting writes, and then as many as may be in flight.
-    fn take_waiting(&self) -> Vec<Proposal> {
+    /// Takes the first of the waiting writes, and then as many as may be in flight, up to the proposal with the number `last`.
+    fn take_waiting(self: &Arc<Self>, last: u64) -> Vec<Proposal> {
         let mut state = self.state.lock();
         invariant!(
             state.waiting_writes == state.waiting.iter().map(|proposal| proposal.writes.len()).sum::<usize>(),
@@ -279,11 +287,18 @@ impl WriteQueue {
             room = room.saturating_sub(proposal.bytes as u64);
             room == 0
         };
-        let count = state.waiting.iter().position(fills).map_or(state.waiting.len(), |last| last + 1);
+        let allowed = state.waiting.partition_point(|proposal| proposal.number <= last);
+        let count = state.waiting[..allowed].iter().position(fills).map_or(allowed, |filling| filling + 1);
         let rest = state.waiting.split_off(count);
         state.waiting_writes = rest.iter().map(|proposal| proposal.writes.len()).sum();
         state.is_ready = false;
-        std::mem::replace(&mut state.waiting, rest)
+        let taken = std::mem::replace(&mut state.waiting, rest);
+
+        // The later proposals have found the queue ready, and have told nobody.
+        if state.proposals > last {
+            self.offer(&mut state);
+        }
+        taken
     }
 
     fn answer_failed(self: &Arc<Self>) {
@@ -295,14 +310,55 @@ impl WriteQueue {
         }
     }
 
-    /// Waits until the clock is checked, a failover has ended and the group is awake. Stops waiting early if the group has lost its quorum.
-    async fn prepare(&self, deadline: Instant) -> Result<(), Error> {
+    /// Waits until the clock is checked, the floor is read, a failover has ended and the group is awake. Returns the number of the
+    /// last proposal that may get its versions then.
+    async fn prepare(&self, deadline: Instant) -> Result<u64, Error> {
         self.context.wait_for_clock(&self.group, deadline).await?;
-        let mut woken = std::pin::pin!(self.group.wake(deadline));
-        while timeout(SWEEP_EVERY, &mut woken).await.is_err() {
-            self.check_quorum(Outcome::NotApplied)?;
+
+        let mut last = 0;
+        if let Some(floor) = self.floor_to_read() {
+            last = self.state.lock().proposals;
+            let read = join(self.context.floors.read(floor, self.group.id(), deadline), self.group.wake(deadline));
+            self.unless_quorum_is_lost(read, Outcome::NotApplied).await?.0?;
         }
-        Ok(())
+
+        // A transfer may have begun during that read.
+        self.unless_quorum_is_lost(self.group.wake(deadline), Outcome::NotApplied).await?;
+        Ok(self.last_with_floor().unwrap_or(last))
+    }
+
+    /// The number of the last proposal so far, unless the floor of the keyspace must be read first.
+    fn last_with_floor(&self) -> Option<u64> {
+        // Taken first, because the floor must be current after the proposals have arrived.
+        let last = self.state.lock().proposals;
+        self.floor_to_read().is_none().then_some(last)
+    }
+
+    /// The floor of the keyspace, if a watch may order the waiting writes and other nodes may have higher floors.
+    fn floor_to_read(&self) -> Option<&Arc<KeyspaceFloor>> {
+        let floor = self.floor()?;
+        // A hold can lie in the log before these writes, and not be applied yet.
+        let may_inherit_hold = || floor.get() > 0 && self.group.applied().term < self.group.leadership().term;
+        let is_ordered =
+            self.watchers.ordered_time().is_some() || Arc::strong_count(&self.coming_holds) > 1 || may_inherit_hold();
+
+        let has_changes = || self.state.lock().waiting.iter().flat_map(|proposal| &proposal.writes).any(changes_rows);
+        (is_ordered && !self.context.floors.is_current(floor) && has_changes()).then_some(floor)
+    }
+
+    /// Stops waiting for a future when the group has lost its quorum.
+    pub(super) async fn unless_quorum_is_lost<T>(
+        &self,
+        future: impl Future<Output = T>,
+        outcome: Outcome,
+    ) -> Result<T, Error> {
+        let mut future = std::pin::pin!(future);
+        loop {
+            match timeout(SWEEP_EVERY, &mut future).await {
+                Ok(result) => return Ok(result),
+                Err(_elapsed) => self.check_quorum(outcome)?,
+            }
+        }
     }
 
     fn check_quorum(&self, outcome: Outcome) -> Result<(), Error> {
@@ -314,12 +370,13 @@ impl WriteQueue {
         }
     }
 
-    fn propose_waiting(self: &Arc<Self>) {
+    /// Proposes the waiting writes, up to the proposal with the number `last`.
+    fn propose_waiting(self: &Arc<Self>, last: u64) {
         invariant!(
             self.context.time.is_checked() || self.context.time.is_compared(),
             "a clock is compared with others before it stamps an entry"
         );
-        let (mut waiting, now) = (self.take_waiting(), Instant::now());
+        let (mut waiting, now) = (self.take_waiting(last), Instant::now());
         waiting.extract_if(.., |proposal| proposal.deadline <= now).for_each(expire);
         let term = self.group.leadership().term;
         for proposals in group_into_entries(waiting) {
@@ -395,8 +452,6 @@ impl WriteQueue {
 
     /// Puts the changes of a command above the floor of their keyspace, and announces their versions if a watch may order them.
     fn order_in_keyspace(&self, command: &kv::Command, versions: &mut kv::VersionBounds) {
-        let changes_rows =
-            |write: &kv::Write| !write.op.items().is_empty() || matches!(write.op, kv::Op::DeleteRange { .. });
         let Some(floor) = self.floor().filter(|_| command.writes.iter().any(changes_rows)) else { return };
         versions.floor = versions.floor.max(Some(floor.get()).filter(|floor| *floor >= command.stamp));
 
@@ -410,10 +465,10 @@ impl WriteQueue {
     fn encode(&self, command: &kv::Command, versions: kv::VersionBounds) -> Bytes {
         // An expiry would end each pause. Empty entries remove the rows instead, and take turns with the readers.
         if !self.lock_waits.pauses().is_empty() {
-            return command.encode_within(None, versions);
+            return command.encode_with(None, versions);
         }
         let is_expiring = self.is_expiring.load(Ordering::Relaxed);
-        command.encode_within(Some(if is_expiring { kv::UpkeepQuota::NONE } else { kv::UpkeepQuota::STEP }), versions)
+        command.encode_with(Some(if is_expiring { kv::UpkeepQuota::NONE } else { kv::UpkeepQuota::STEP }), versions)
     }
 
     /// Takes what Raft says of an entry.
@@ -478,13 +533,16 @@ impl Queue for WriteQueue {
         }
         let deadline = state.waiting.iter().map(|proposal| proposal.deadline).max().unwrap_or_else(Instant::now);
         drop(state);
-        if self.context.may_stamp(&self.group) && !self.group.needs_waking() {
-            return self.propose_waiting();
+        if self.context.may_stamp(&self.group)
+            && !self.group.needs_waking()
+            && let Some(last) = self.last_with_floor()
+        {
+            return self.propose_waiting(last);
         }
         env::spawn(async move {
             match self.prepare(deadline).await {
-                Ok(()) => self.propose_waiting(),
-                Err(error) => self.take_waiting().iter_mut().for_each(|proposal| proposal.answer(Err(error.clone()))),
+                Ok(last) => self.propose_waiting(last),
+                Err(error) => self.take_waiting(u64::MAX).iter_mut().for_each(|one| one.answer(Err(error.clone()))),
             }
             self.offer(&mut self.state.lock());
         });
@@ -522,6 +580,10 @@ impl Queue for WriteQueue {
     fn abandon(&self) {
         drop(std::mem::take(&mut *self.state.lock()));
     }
+}
+
+fn changes_rows(write: &kv::Write) -> bool {
+    !write.op.items().is_empty() || matches!(write.op, kv::Op::DeleteRange { .. })
 }
 
 fn expire(mut proposal: Proposal) {

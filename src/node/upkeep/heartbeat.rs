@@ -1,6 +1,7 @@
 //! The node's heartbeat: every 250 ms it pings the other nodes, tells them its clocks and its condition, and measures
 //! what it stores.
 
+mod floors;
 mod loading;
 
 use self::loading::LoadingWatch;
@@ -84,6 +85,7 @@ pub(crate) async fn run(node: Weak<Node>) {
         crate::verify::report::publish(&this);
         purger.look(&this, &map);
         detour.look(&this, &map, &partners.nodes);
+        floors::keep_up(&this, &map);
         pings::send(&this, &map, &measure_quotas(&this, &map, &census));
         news::post(&this, &map);
         // Without a map, it does not know yet whether there are others.

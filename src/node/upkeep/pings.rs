@@ -45,7 +45,6 @@ impl Partners {
 
 /// Pings once. `quotas` is the report of their use. If a ping is lost, the next one comes soon.
 pub(super) fn send(node: &Node, map: &Map, quotas: &[u8]) {
-    node.floors.repeat_recent();
     if let Some(disk) = &node.disk {
         node.conditions.update(|own| own.log_next_frame = disk.log_end.get().next_frame);
     }

@@ -267,8 +267,24 @@ impl<M: Machine> Group<M> {
         if !self.is_stopping() {
             self.wake(deadline).await;
         }
+        self.write_awake(command, deadline, |_| {}).await
+    }
+
+    /// As [`Self::write`] for a group that is awake. `ended` is called as in [`Self::propose`], also after the deadline.
+    ///
+    /// # Errors
+    /// As [`Self::write`].
+    pub async fn write_awake(
+        &self,
+        command: Bytes,
+        deadline: Instant,
+        ended: impl FnOnce(Option<&WriteError>) + Send + Sync + 'static,
+    ) -> Result<(LogPosition, M::Reply), WriteError> {
         let (sender, outcome) = oneshot::channel();
-        self.propose(command, |result| drop(sender.send(result)));
+        self.propose(command, |result| {
+            ended(result.as_ref().err());
+            drop(sender.send(result));
+        });
         let outcome = timeout_at(deadline, outcome).await.map_err(|_elapsed| WriteError::Timeout)?;
         outcome.unwrap_or(Err(WriteError::Stopped { proposed: true }))
     }

@@ -22,7 +22,7 @@ fn put_for_a_day(row: u64, value_bytes: u64) -> Op {
 
 impl Replica {
     fn apply_step(&mut self, writes: Vec<Write>, quota: UpkeepQuota) {
-        let bytes = Command { stamp: version_at(self.now_ms), writes }.encode_with(quota);
+        let bytes = Command { stamp: version_at(self.now_ms), writes }.encode_with(Some(quota), Default::default());
         let entry = Entry::decode(&bytes).expect("just encoded");
         effort::step(|| self.store.apply(self.store.applied() + 1, &entry));
     }

@@ -1,5 +1,7 @@
 //! Wrong clocks at a start, and partitions whose versions lie in the future.
 
+pub(crate) mod watch_order;
+
 use crate::{
     client::{DEADLINE, Level, Writer, ask, get},
     faults::Way,
