@@ -3,6 +3,8 @@
 //! The node's [proposer](super::proposer) calls [`WriteQueue::serve`] and [`WriteQueue::sweep`]. The task that applies an entry answers
 //! its callers itself.
 
+mod ordering;
+
 use super::{
     PartitionContext, Proposal, ProposalResult,
     confirming::Confirmations,
@@ -26,7 +28,6 @@ use meridian_base::{
     error::{Error, ErrorKind, Outcome},
     invariant,
     key::Version,
-    plant::{Bug, planted},
 };
 use meridian_env as env;
 use meridian_kv as kv;
@@ -48,8 +49,6 @@ use tokio::{
 
 /// While this many partitions of a node have entries in flight, a small entry waits for the one before it.
 const BUSY_PARTITIONS: usize = 8;
-/// An announcement covers this many versions beyond the first one of its entry. An entry that takes more announces again.
-const ANNOUNCED_VERSIONS: Version = 4_096;
 
 pub(super) struct WriteQueue {
     group: Group<PartitionMachine>,
@@ -327,25 +326,6 @@ impl WriteQueue {
         Ok(self.last_with_floor().unwrap_or(last))
     }
 
-    /// The number of the last proposal so far, unless the floor of the keyspace must be read first.
-    fn last_with_floor(&self) -> Option<u64> {
-        // Taken first, because the floor must be current after the proposals have arrived.
-        let last = self.state.lock().proposals;
-        self.floor_to_read().is_none().then_some(last)
-    }
-
-    /// The floor of the keyspace, if a watch may order the waiting writes and other nodes may have higher floors.
-    fn floor_to_read(&self) -> Option<&Arc<KeyspaceFloor>> {
-        let floor = self.floor()?;
-        // A hold can lie in the log before these writes, and not be applied yet.
-        let may_inherit_hold = || floor.get() > 0 && self.group.applied().term < self.group.leadership().term;
-        let is_ordered =
-            self.watchers.ordered_time().is_some() || Arc::strong_count(&self.coming_holds) > 1 || may_inherit_hold();
-
-        let has_changes = || self.state.lock().waiting.iter().flat_map(|proposal| &proposal.writes).any(changes_rows);
-        (is_ordered && !self.context.floors.is_current(floor) && has_changes()).then_some(floor)
-    }
-
     /// Stops waiting for a future when the group has lost its quorum.
     pub(super) async fn unless_quorum_is_lost<T>(
         &self,
@@ -440,25 +420,6 @@ impl WriteQueue {
         let until = |write: &kv::Write| if let kv::Op::Close { until } = write.op { Some(until) } else { None };
         let closed = writes.iter().try_fold(0, |latest: Version, write| Some(latest.max(until(write)?)));
         self.context.time.stamp().min(closed.unwrap_or(Version::MAX))
-    }
-
-    /// The floor of the partition's keyspace, as soon as there is one.
-    pub(super) fn floor(&self) -> Option<&Arc<KeyspaceFloor>> {
-        self.floor.get().or_else(|| {
-            let floor = self.context.floors.of_partition(self.group.id())?;
-            Some(self.floor.get_or_init(|| floor))
-        })
-    }
-
-    /// Puts the changes of a command above the floor of their keyspace, and announces their versions if a watch may order them.
-    fn order_in_keyspace(&self, command: &kv::Command, versions: &mut kv::VersionBounds) {
-        let Some(floor) = self.floor().filter(|_| command.writes.iter().any(changes_rows)) else { return };
-        versions.floor = versions.floor.max(Some(floor.get()).filter(|floor| *floor >= command.stamp));
-
-        if let Some(time) = self.watchers.ordered_time().filter(|_| !planted(Bug::FloorNotRaised)) {
-            let first = time.max(command.stamp).max(versions.floor.unwrap_or(0));
-            self.context.floors.announce(floor, first.saturating_add(ANNOUNCED_VERSIONS));
-        }
     }
 
     /// Encodes a command with the quota of expired rows that it may remove.
@@ -580,10 +541,6 @@ impl Queue for WriteQueue {
     fn abandon(&self) {
         drop(std::mem::take(&mut *self.state.lock()));
     }
-}
-
-fn changes_rows(write: &kv::Write) -> bool {
-    !write.op.items().is_empty() || matches!(write.op, kv::Op::DeleteRange { .. })
 }
 
 fn expire(mut proposal: Proposal) {
