@@ -356,7 +356,8 @@ impl WriteQueue {
             self.context.time.is_checked() || self.context.time.is_compared(),
             "a clock is compared with others before it stamps an entry"
         );
-        let (mut waiting, now) = (self.take_waiting(last), Instant::now());
+        let mut waiting = self.take_waiting(last);
+        let now = Instant::now();
         waiting.extract_if(.., |proposal| proposal.deadline <= now).for_each(expire);
         let term = self.group.leadership().term;
         for proposals in group_into_entries(waiting) {
