@@ -189,7 +189,7 @@ impl Node {
         let time = NodeTime::new(Arc::clone(&clock), VersionsAhead::load(&*raft.storage.engine));
         let doubts = Doubts::load(&*raft.storage.engine);
         let admission = Admission::new(budgets);
-        let floors = Floors::start(&endpoint, &routing, &liveness, &time);
+        let floors = Floors::start(&endpoint, &routing, &liveness, &time, &raft.storage.engine);
         let context = PartitionContext {
             floors: Arc::clone(&floors),
             time: Arc::clone(&time),

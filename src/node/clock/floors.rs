@@ -13,13 +13,15 @@
 //!
 //! Two groups of nodes that exchange no message can order their writes only by clocks. So while the quorum of another partition is
 //! silent, a node holds the offset of its [clock](super::time), and a write waits until all clocks have passed its version. That is
-//! Spanner's commit wait, and assumes only that the clocks keep their rates.
+//! Spanner's commit wait, and assumes only that the clocks keep their rates. A quorum that is heard, but answers very late, counts as
+//! silent, too. The pings of its nodes tell their clocks then, so no offset is held.
 //!
-//! Floors are not stored. A node that restarts takes them from its replicas. It neither uses nor tells a floor before those have
-//! applied their logs.
+//! A node that restarts neither uses nor tells a floor before the clocks have passed its old one, unless it has
+//! [stored](super::stored_floors) that. The clocks may have been set back, so it also waits until its replicas have applied their logs.
 
 use super::{
     floor_hosts::{Announcement, FLOOR_LEASE, FloorHosts, FloorNeed, QuorumsMet, REPEAT_AFTER, VoterNodes},
+    stored_floors::{StoredFloors, UNSTORED_AHEAD_MS},
     time::NodeTime,
 };
 use crate::peers::liveness::{CONTACT_LOST_AFTER, Liveness};
@@ -31,6 +33,7 @@ use meridian_base::{
     plant::{Bug, planted},
 };
 use meridian_client::routing::Routing;
+use meridian_log::LogEngine;
 use meridian_placement::Partition;
 use meridian_transport::{
     Kind,
@@ -55,6 +58,8 @@ use tokio::{
 /// A clock can go back by 12 ms at each ping: six times between its last notice and the moment when its node notices the silence.
 /// That leaves 25 ms for the drift of the clocks.
 const CLOCK_MARGIN_MS: u64 = 100;
+/// After this time, all clocks have passed the floors that an earlier process of this node has not stored.
+const UNSTORED_PASSED_AFTER: Duration = Duration::from_millis(UNSTORED_AHEAD_MS + CLOCK_MARGIN_MS);
 /// Pings renew the leases of a node for this long after its last write.
 const RENEWED_FOR: Duration = Duration::from_secs(10);
 
@@ -85,6 +90,8 @@ pub(crate) struct Floors {
     routing: Arc<Routing>,
     liveness: Liveness,
     time: Arc<NodeTime>,
+    stored: Arc<StoredFloors>,
+    started_at: Instant,
     keyspaces: Mutex<BTreeMap<KeyspaceId, Arc<KeyspaceFloor>>>,
     /// The keyspaces whose floors may lack versions from before the start. `None` stands for all.
     starting: Mutex<Option<BTreeSet<KeyspaceId>>>,
@@ -126,12 +133,15 @@ impl Floors {
         routing: &Arc<Routing>,
         liveness: &Liveness,
         time: &Arc<NodeTime>,
+        engine: &Arc<dyn LogEngine>,
     ) -> Arc<Self> {
         let floors = Arc::new(Self {
             endpoint: Arc::clone(endpoint),
             routing: Arc::clone(routing),
             liveness: liveness.clone(),
             time: Arc::clone(time),
+            stored: StoredFloors::load(engine, routing),
+            started_at: Instant::now(),
             keyspaces: Mutex::default(),
             starting: Mutex::new(None),
             uses_leases: AtomicBool::new(true),
@@ -161,7 +171,8 @@ impl Floors {
 
         let hosts = FloorHosts::new(self.endpoint.me(), version_at(self.time.now_ms()));
         let state = Mutex::new(FloorState { hosts, map_version: 0, written_at: None });
-        let floor = Arc::new(KeyspaceFloor { id, own: 0.into(), state, answered: Notify::new() });
+        let own = self.stored.bound_of(id).into();
+        let floor = Arc::new(KeyspaceFloor { id, own, state, answered: Notify::new() });
         keyspaces.insert(id, Arc::clone(&floor));
         floor
     }
@@ -232,6 +243,10 @@ impl Floors {
         let leases_end = self.time.elapsed() + FLOOR_LEASE;
         let passed_ms = (version >> VERSION_COUNTER_BITS) + CLOCK_MARGIN_MS;
         let is_done = |state: &FloorState| {
+            if !self.stored.outlasts_restart(floor.id, version, self.time.now_ms()) {
+                return false;
+            }
+
             let now = self.time.elapsed();
             let awaits_holder = now < leases_end && state.hosts.holders_below(version, now).next().is_some();
             match self.quorums_met(state, partition, FloorNeed::Raise(version)) {
@@ -319,6 +334,10 @@ impl Floors {
 
     /// Says that the floors of all other keyspaces have the versions from before the start.
     pub(crate) fn end_start_except(&self, mut keyspaces: BTreeSet<KeyspaceId>) {
+        if self.started_at.elapsed() < UNSTORED_PASSED_AFTER {
+            return;
+        }
+
         let mut starting = self.starting.lock();
         keyspaces.retain(|id| starting.as_ref().is_none_or(|before| before.contains(id)));
         *starting = Some(keyspaces);
@@ -361,8 +380,8 @@ impl Floors {
         let _repeated_if_lost = self.endpoint.cast(to, Kind::Floor, message.encode_to_vec().into());
     }
 
+    /// The sender repeats an announcement that gets no answer.
     fn take_announcement(&self, floor: &KeyspaceFloor, from: NodeId, announcement: &FloorMessage) {
-        // The sender repeats it.
         if self.is_starting(floor) {
             floor.raise(announcement.version);
             return;
@@ -379,7 +398,9 @@ impl Floors {
 
         // Read after the grant, so that each write here is in the answer or waits for the holder.
         let version = floor.raise(announcement.version);
-        self.send(from, &FloorMessage { version, is_answer: true, has_lease, map_version: 0, ..*announcement });
+        if self.stored.outlasts_restart(floor.id, version, self.time.now_ms()) {
+            self.send(from, &FloorMessage { version, is_answer: true, has_lease, map_version: 0, ..*announcement });
+        }
     }
 
     fn take_answer(&self, floor: &KeyspaceFloor, from: NodeId, answer: &FloorMessage) {

@@ -5,4 +5,5 @@ mod filter;
 mod floor_hosts;
 pub(crate) mod floors;
 pub(crate) mod hlc;
+mod stored_floors;
 pub(crate) mod time;

@@ -128,8 +128,9 @@ pub struct Partition {
     /// contains it.
     pub(super) known_from: u64,
     group: Group<PartitionMachine>,
-    /// The end of its log when the replica was opened, and the time of that.
-    opened: (LogPosition, Instant),
+    opened_at: Instant,
+    /// The end of its log at that time.
+    opened_with: LogPosition,
     queue: Arc<WriteQueue>,
     admission: PartitionAdmission,
     context: PartitionContext,
@@ -219,7 +220,8 @@ impl Partition {
         Arc::new(Self {
             id,
             known_from,
-            opened: (group.last_log(), Instant::now()),
+            opened_at: Instant::now(),
+            opened_with: group.last_log(),
             group,
             queue,
             admission,
@@ -256,9 +258,9 @@ impl Partition {
 
     /// Whether entries with which the replica was opened wait for a leader that commits or removes them.
     pub(crate) fn is_applying_stored_entries(&self) -> bool {
-        let (stored, opened_at) = self.opened;
         let applied = self.group.applied();
-        applied.index < stored.index && applied.term <= stored.term && opened_at.elapsed() < FIRST_LEADER_WITHIN
+        let is_behind = applied.index < self.opened_with.index && applied.term <= self.opened_with.term;
+        is_behind && self.opened_at.elapsed() < FIRST_LEADER_WITHIN
     }
 
     /// Says whether empty entries work off a backlog of expired rows. Entries with writes then remove only their own share.

@@ -313,6 +313,7 @@ impl WriteQueue {
     /// last proposal that may get its versions then.
     async fn prepare(&self, deadline: Instant) -> Result<u64, Error> {
         self.context.wait_for_clock(&self.group, deadline).await?;
+        self.unless_quorum_is_lost(self.apply_inherited(deadline), Outcome::NotApplied).await?;
 
         let mut last = 0;
         if let Some(floor) = self.floor_to_read() {

@@ -20,7 +20,7 @@ pub(super) fn keep_up(node: &Node, map: &Map) {
 fn starting_keyspaces(node: &Node, map: &Map) -> BTreeSet<KeyspaceId> {
     let unopened: Vec<PartitionId> = node.loading.opening.lock().unopened().collect();
 
-    // Without a quorum, its entries are not applied. Clocks order the writes then.
+    // Without a quorum, its entries are not applied. Clocks and stored floors order the writes then.
     let is_replaying = |here: &Arc<Partition>| {
         here.is_applying_stored_entries() && !node.liveness.quorum_lost(&here.group().status().voters)
     };
