@@ -1,10 +1,7 @@
 package meridian
 
 import (
-	"context"
 	"math"
-	"sync"
-	"time"
 
 	pb "github.com/meridian-kv/meridian/clients/go/meridianv1"
 )
@@ -18,8 +15,6 @@ const (
 	unacknowledgedBytesMax = 2 * answerBytes
 	// Close acknowledges this many sessions of each kind, in this many partitions each.
 	latestSessionsMax, partitionsMax = 8, 1024
-	// The longest wait of Close.
-	closeMax = 500 * time.Millisecond
 )
 
 // firstRow is the row by which a write finds its partition.
@@ -99,22 +94,9 @@ func (w *writeSessions) takeAcknowledgements() (writes []*pb.DeleteRequest) {
 	return writes
 }
 
-// acknowledge lets the partitions forget the answers to all writes that are over.
+// acknowledge lets the partitions forget the answers to all writes that are over, in the background.
 func (c *Client) acknowledge() {
-	var running sync.WaitGroup
 	for _, deletion := range append(c.sessions.takeAcknowledgements(), c.previousSessions.takeAcknowledgements()...) {
-		running.Add(1)
-		go func() {
-			defer running.Done()
-			// If it fails, the answers end with their session.
-			_, _ = c.newCall(context.Background()).ask(&pb.Request{Op: &pb.Request_Delete{Delete: deletion}})
-		}()
+		c.cleanUp(func(last call) { _, _ = last.ask(&pb.Request{Op: &pb.Request_Delete{Delete: deletion}}) })
 	}
-	done := make(chan struct{})
-	go func() {
-		running.Wait()
-		close(done)
-	}()
-	wait := c.newCall(context.Background())
-	wait.await(done, closeMax)
 }

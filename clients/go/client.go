@@ -35,7 +35,8 @@ type Client struct {
 	// The size of the calls that have not ended.
 	pendingBytes atomic.Int64
 	// The messages of warnOnce.
-	warned sync.Map
+	warned   sync.Map
+	cleanUps cleanUps
 	// Ends with Close.
 	ctx    context.Context
 	cancel context.CancelFunc
@@ -79,8 +80,10 @@ func (c *Client) Address() string { return c.nodes.current.Load().address }
 
 // Close fails all calls, and ends all watches, mirrors and connections. Leases are not renewed any more.
 //
-// First it lets the cluster forget the answers to the latest writes. It waits for half a second at most.
+// First it finishes the releases that have begun, and lets the cluster forget the answers to the latest writes. It waits for
+// half a second at most.
 func (c *Client) Close() {
 	c.acknowledge()
+	c.cleanUps.await()
 	c.cancel()
 }

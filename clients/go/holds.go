@@ -33,7 +33,7 @@ func newHold(client *Client, scan *pb.ScanRequest) *hold {
 	h.advance(scan.PageToken)
 	go func() {
 		for sleep(ctx, renewEvery) {
-			h.send(pb.HoldAction_HOLD_ACTION_RENEW)
+			h.send(client.newCall(ctx), pb.HoldAction_HOLD_ACTION_RENEW)
 		}
 	}()
 	return h
@@ -46,16 +46,16 @@ func (h *hold) advance(token []byte) { h.token.Store(new(slices.Clone(token))) }
 func (h *hold) end(releases bool) {
 	h.stop()
 	if releases {
-		go h.send(pb.HoldAction_HOLD_ACTION_RELEASE)
+		h.client.cleanUp(func(c call) { h.send(c, pb.HoldAction_HOLD_ACTION_RELEASE) })
 	}
 }
 
 // send ignores errors: a hold expires by itself, and a page that lacks it fails.
-func (h *hold) send(action pb.HoldAction) {
+func (h *hold) send(c call, action pb.HoldAction) {
 	scan := proto.CloneOf(h.scan)
 	scan.Hold = action
 	scan.PageToken = *h.token.Load()
-	_, _ = h.client.newCall(h.client.ctx).ask(&pb.Request{Op: &pb.Request_Scan{Scan: scan}})
+	_, _ = c.ask(&pb.Request{Op: &pb.Request_Scan{Scan: scan}})
 }
 
 // holdKeys finds a moment for rows that need several answers. It returns nil if the level promises none.

@@ -108,14 +108,21 @@ func (l *Lease) Valid() bool { return l.ctx.Err() == nil && l.left() > 0 }
 // Context ends when the lease has ended or could not be renewed in time. [context.Cause] says why.
 func (l *Lease) Context() context.Context { return l.ctx }
 
-// Revoke ends the lease now, and removes its rows. If that fails, the lease ends after its TTL.
+// Revoke ends the lease now, and removes its rows. A context that has ended does not stop that: the call then waits for up
+// to half a second. If it fails, the client tries on in the background, and the lease ends after its TTL at the latest.
 func (l *Lease) Revoke(ctx context.Context) error {
-	c := l.client.begin(ctx, "revoke", "")
-	return c.end(l.revoke(c))
+	c, end := l.client.begin(ctx, "revoke", "").asRelease()
+	defer end()
+
+	err := l.revoke(c)
+	if err != nil {
+		l.discard()
+	}
+	return c.end(err)
 }
 
 // discard revokes the lease in the background.
-func (l *Lease) discard() { go l.revoke(l.client.newCall(context.Background())) }
+func (l *Lease) discard() { l.client.cleanUp(func(c call) { _ = l.revoke(c) }) }
 
 func (l *Lease) revoke(c call) *Error {
 	l.end(&Error{Kind: ErrLeaseEnded, Message: "the lease was revoked"})

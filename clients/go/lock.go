@@ -46,6 +46,7 @@ type contender struct {
 // Lock waits until it holds the lock with this key, or until the context ends, also through outages. Waiters are served
 // in the order of their arrival. If this program dies, the lock is free after ttl.
 func (k Keyspace) Lock(ctx context.Context, key string, ttl time.Duration) (*Lock, error) {
+	defer k.client.cleanUps.beginAfterCancel(ctx)()
 	c := k.begin(ctx, "lock")
 	w := &contender{keyspace: k, key: key, ttl: ttl, waiter: rand.Uint64() | 1}
 	for c.isAlive() {
@@ -69,6 +70,7 @@ func (k Keyspace) Lock(ctx context.Context, key string, ttl time.Duration) (*Loc
 
 // TryLock takes the lock if it is free now, even if others wait for it. A lock that is not taken is no error.
 func (k Keyspace) TryLock(ctx context.Context, key string, ttl time.Duration) (lock *Lock, taken bool, err error) {
+	defer k.client.cleanUps.beginAfterCancel(ctx)()
 	c := k.begin(ctx, "tryLock")
 	w := &contender{keyspace: k, key: key, ttl: ttl}
 	failure := w.ensureLease(c)
@@ -158,7 +160,7 @@ func (w *contender) dropLease() {
 func (w *contender) leaveQueue() {
 	g := w.getter()
 	g.options.Release = true
-	go w.keyspace.get(w.keyspace.client.newCall(context.Background()), w.key, g)
+	w.keyspace.client.cleanUp(func(c call) { _, _ = w.keyspace.get(c, w.key, g) })
 }
 
 func (w *contender) giveUp() {
@@ -191,8 +193,9 @@ func (l *Lock) Held() bool { return l.ctx.Err() == nil && l.lease.Valid() }
 // Context ends when the lock is lost or released. [context.Cause] says why.
 func (l *Lock) Context() context.Context { return l.ctx }
 
-// Unlock releases the lock. If that fails, the client tries on in the background, and the lock is free after its TTL at
-// the latest. A lock that was lost is no error.
+// Unlock releases the lock. A context that has ended does not stop that: the call then waits for up to half a second. If it
+// fails, the client tries on in the background, and the lock is free after its TTL at the latest. A lock that was lost is no
+// error.
 func (l *Lock) Unlock(ctx context.Context) error {
 	_, err := l.unlock(ctx)
 	return err
@@ -208,7 +211,9 @@ func (l *Lock) Release(ctx context.Context) (wasHeld bool, err error) {
 
 // unlock also says why the lock was lost before, if it was.
 func (l *Lock) unlock(ctx context.Context) (loss, err error) {
-	c := l.keyspace.begin(ctx, "unlock")
+	c, end := l.keyspace.begin(ctx, "unlock").asRelease()
+	defer end()
+
 	wasUnlocked := l.isUnlocked.Swap(true)
 	if loss = context.Cause(l.ctx); loss == nil && !l.lease.Valid() {
 		loss = &Error{Kind: ErrLeaseEnded, Message: "the lock was lost: its lease was not renewed in time"}

@@ -9,7 +9,7 @@ use super::{
     user_token::{TokenCallback, TokenSource},
 };
 use bytes::Bytes;
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, join};
 use meridian_base::{
     error::{self, ErrorKind, Outcome},
     key::KeyKind,
@@ -345,18 +345,21 @@ impl Client {
         }
     }
 
-    /// Tells the cluster that the writes so far will not be repeated, and drops this clone. Other clones go on working.
+    /// Finishes the work in the background that the end of the program would stop, and drops this clone. Other clones go on working.
     ///
-    /// Partitions remember the answers to a client's latest writes. Without this call, those take memory for another hour.
-    /// It waits for half a second at most, and sends nothing if there are only a few answers.
+    /// That work releases the locks, leases and scans that were dropped. It also tells the cluster that the writes so far will not
+    /// be repeated: otherwise the answers to the latest ones take memory for another hour. It waits for half a second at most.
     pub async fn close(self) {
-        let _late = timeout(CLOSE_MAX, self.acknowledge_answers()).await;
+        let _late = timeout(CLOSE_MAX, self.clean_up()).await;
     }
 
     /// Boxed, so that the router is compiled here. The deadline lets a busy node apply what arrives after the client has ended.
     #[inline(never)]
-    fn acknowledge_answers(&self) -> BoxFuture<'_, ()> {
-        Box::pin(self.router().acknowledge_answers(Instant::now() + DEADLINE_DEFAULT))
+    fn clean_up(&self) -> BoxFuture<'_, ()> {
+        let acknowledged = self.router().acknowledge_answers(Instant::now() + DEADLINE_DEFAULT);
+        Box::pin(async {
+            join(acknowledged, self.router().clean_ups().until_none()).await;
+        })
     }
 
     /// Opens a keyspace whose keys are bytes or text. Every cluster has one, named `default`.

@@ -45,6 +45,11 @@ class Client:
             self._is_closed = True
             self("close")
 
+    def leave(self, **fields):
+        """Sends the operation `leave`, which also closes the client."""
+        self._is_closed = True
+        return self.send("leave", **fields)
+
     def lease(self):
         """Grants a lease that outlasts the test, and returns its name."""
         name = f"lease-{next(numbers)}"

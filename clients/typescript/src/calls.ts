@@ -31,8 +31,8 @@ const CALL_BYTES = 1 << 10;
 const SESSIONS_MAX = 3;
 /** Only one retry in this time is logged. */
 const LOG_EVERY_MS = 1000;
-/** For how long `close` tries to connect and to acknowledge answers. */
-const ACKNOWLEDGE_MAX_MS = 1000;
+/** For how long `close` tries to connect, to clean up and to acknowledge answers. */
+const CLOSE_MAX_MS = 1000;
 
 /** The limits of one call. */
 export interface Plan extends Caller {
@@ -50,6 +50,12 @@ export interface Settings extends SecurityOptions, Hooks {
 
 /** An operation of the pipeline. */
 export type Op = Omit<Parameters<typeof Request.create>[0] & {}, 'id' | 'deadlineMs'>;
+
+/**
+ * Frees something in the cluster, such as a lease. It may run twice, because `close` repeats it with other `calls`. Its error
+ * is ignored: all that it frees also expires.
+ */
+export type CleanUp = (calls: Calls) => Promise<unknown>;
 
 /** One attempt, for which the node has `limitMs`. */
 type Attempt<T> = (link: Link, limitMs: number) => Promise<T | Failure>;
@@ -72,6 +78,8 @@ export class Calls {
   readonly #plainWrites = new SessionSlot();
   /** A partition remembers 2 MiB of answers for each session. Previous rows must not push out those of other writes. */
   readonly #writesWithRows = new SessionSlot();
+  /** The clean-ups that have not ended, and those that an unfinished call may need. */
+  readonly #cleanUps = new Set<CleanUp>();
   #pendingBytes = 0;
   #loggedAt = -Infinity;
 
@@ -192,18 +200,39 @@ export class Calls {
     }
   }
 
-  /** Ends all calls and connections at once. So the answers are acknowledged over a connection of their own. */
+  /** Runs a clean-up in the background. */
+  cleanUp(work: CleanUp): void {
+    this.#cleanUps.add(work);
+    void Promise.allSettled([work(this)]).then(() => this.#cleanUps.delete(work));
+  }
+
+  /** Waits for a call. If that fails, or `close` ends it, the clean-up runs in the background. */
+  async orCleanUp<T>(call: Promise<T>, work: CleanUp): Promise<T> {
+    this.#cleanUps.add(work);
+    try {
+      const result = await call;
+      this.#cleanUps.delete(work);
+      return result;
+    } catch (error) {
+      this.cleanUp(work);
+      throw error;
+    }
+  }
+
+  /** Ends all calls and connections at once. So the clean-ups and acknowledgements get a connection of their own. */
   close(): void {
     if (this.life.signal.aborted) return;
     const sessions = [...this.#plainWrites.latest, ...this.#writesWithRows.latest];
     const deletions = sessions.flatMap((numbers) => numbers.takeAcknowledgements());
     const address = this.home.link?.address;
     this.life.abort();
-    if (deletions.length === 0 || !address) return;
+    if (deletions.length + this.#cleanUps.size === 0 || !address) return;
+
     const unobserved = { ...this.settings, onCall: undefined, onConnection: undefined };
     const last = new Calls([address], { ...unobserved, clusterId: this.dialer.identity.id, oneConnection: true });
-    const sent = Promise.allSettled(deletions.map((deletion) => last.send(last.plan({}), { delete: deletion })));
-    void within(sent, ACKNOWLEDGE_MAX_MS).finally(() => last.life.abort());
+    const cleaned = [...this.#cleanUps].map((work) => work(last));
+    const acknowledged = deletions.map((deletion) => last.send(last.plan({}), { delete: deletion }));
+    void within(Promise.allSettled([...cleaned, ...acknowledged]), CLOSE_MAX_MS).finally(() => last.life.abort());
   }
 
   /** Returns no link if the call has ended. The search can end before the timer fires, if the event loop was blocked. */

@@ -170,7 +170,8 @@ export class Client implements Disposable {
   /**
    * Fails all calls, and ends all watches, mirrors and connections. Leases are not renewed any more.
    *
-   * It also lets the cluster forget the answers to the latest writes. That keeps the process alive for up to a second.
+   * It also finishes the releases that have begun, and lets the cluster forget the answers to the latest writes. That keeps
+   * the process alive for up to a second.
    */
   close(): void {
     this.#calls.close();

@@ -64,7 +64,10 @@ export class Lease implements AsyncDisposable {
     return this.#life.signal;
   }
 
-  /** Ends the lease now, and removes its rows. If that fails, the lease ends after its TTL. */
+  /**
+   * Ends the lease now, and removes its rows. If that fails or is aborted, the client tries on in the background, and the
+   * lease ends after its TTL at the latest.
+   */
   async revoke(options: CallOptions = {}): Promise<void> {
     check(options, CALL);
     await this.#calls.run('revoke', '', options, (plan) => this.end(plan));
@@ -72,8 +75,13 @@ export class Lease implements AsyncDisposable {
 
   /** @internal Revokes the lease as a part of another call. */
   async end(plan: Plan): Promise<void> {
+    await this.#calls.orCleanUp(this.discard(this.#calls, plan), (calls) => this.discard(calls));
+  }
+
+  /** @internal Revokes the lease, also after its own client was closed. */
+  discard(calls: Calls, plan = calls.plan({})): Promise<LeaseReply> {
     this.#life.abort(errorOf('LEASE_ENDED', 'the lease was revoked'));
-    await this.#call({ id: this.#id, revoke: true }, plan);
+    return calls.unary(plan, LEASE, { id: this.#id, revoke: true });
   }
 
   [Symbol.asyncDispose](): Promise<void> {
@@ -90,7 +98,7 @@ export class Lease implements AsyncDisposable {
     this.#life.abort(errorOf('LEASE_ENDED', why));
   }
 
-  /** Grants, renews or revokes the lease. The limit of an attempt begins at `firstMs`, and doubles after a timeout. */
+  /** Grants or renews the lease. The limit of an attempt begins at `firstMs`, and doubles after a timeout. */
   #call(request: Partial<LeaseRequest>, plan: Plan, firstMs = Infinity): Promise<LeaseReply> {
     let factor = 1;
     return this.#calls.retry(plan, async (link, limitMs) => {

@@ -65,10 +65,8 @@ export class Lock implements AsyncDisposable {
     const bytes = keyOf(key);
     return calls.run('tryLock', keyspace.name, options, async (plan) => {
       const lease = await Lease.grant(calls, options.ttlMs, plan);
-      const version = await claim(calls, plan, keyspace.name, bytes, lease).catch((error: unknown) => {
-        void discard(lease, calls.plan({}));
-        throw error;
-      });
+      const claimed = claim(calls, plan, keyspace.name, bytes, lease);
+      const version = await calls.orCleanUp(claimed, (others) => lease.discard(others));
       // If the answer has outlasted the lease, another program may have the row.
       if (version !== undefined && lease.valid) return new Lock(calls, keyspace, bytes, version, lease);
       await discard(lease, plan);
@@ -106,10 +104,8 @@ export class Lock implements AsyncDisposable {
     const item = itemOf({ delete: this.key, ifVersion: this.version });
     return this.#calls.run('unlock', name, options, async (plan) => {
       // The revocation removes the row, too. It comes second, so that the deletion tells whether the row was there.
-      const { applied } = await sendWrite(this.#calls, plan, name, item).catch((error: unknown) => {
-        void discard(this.#lease, this.#calls.plan({}));
-        throw error;
-      });
+      const deleted = sendWrite(this.#calls, plan, name, item);
+      const { applied } = await this.#calls.orCleanUp(deleted, (calls) => this.#lease.discard(calls));
       await discard(this.#lease, plan);
       return wasHeld && applied;
     });
@@ -174,7 +170,11 @@ class Waiter {
     this.#life = controllerOf(signal, this.#late, calls.life.signal);
   }
 
-  async wait(): Promise<{ version: bigint; lease: Lease }> {
+  wait(): Promise<{ version: bigint; lease: Lease }> {
+    return this.calls.orCleanUp(this.#askUntilHeld(), (calls) => this.#giveUp(calls));
+  }
+
+  async #askUntilHeld(): Promise<{ version: bigint; lease: Lease }> {
     const { signal } = this.options;
     try {
       while (!this.#life.signal.aborted) {
@@ -183,9 +183,6 @@ class Waiter {
       }
       if (signal?.aborted || this.calls.life.signal.aborted) throw new MeridianError(cancelled(signal));
       throw errorOf('DEADLINE_EXCEEDED', 'the lock was not free in time');
-    } catch (error) {
-      this.#giveUp();
-      throw error;
     } finally {
       this.#life.abort();
     }
@@ -224,13 +221,15 @@ class Waiter {
   }
 
   #dropLease(): void {
-    if (this.#lease) void discard(this.#lease, this.calls.plan({}));
+    const lease = this.#lease;
+    if (lease) this.calls.cleanUp((calls) => lease.discard(calls));
     this.#lease = undefined;
   }
 
-  #giveUp(): void {
-    this.#dropLease();
-    this.#reading.options.release = true;
-    this.#reading.get(this.calls.plan({}), this.key).catch(() => {});
+  /** Leaves the queue, and revokes the lease. */
+  #giveUp(calls: Calls): Promise<unknown> {
+    const leaving = new Reading(calls, this.keyspace, {});
+    Object.assign(leaving.options, this.#reading.options, { release: true });
+    return Promise.allSettled([this.#lease?.discard(calls), leaving.get(calls.plan({}), this.key)]);
   }
 }

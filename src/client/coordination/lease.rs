@@ -303,14 +303,24 @@ impl Lease {
         if has_ended { Duration::ZERO } else { self.0.ttl.saturating_sub(state.renewed.age()) }
     }
 
-    /// Ends the lease now, and removes its rows.
+    /// Ends the lease now, and removes its rows. Once this future has been polled, dropping it does not stop that.
     ///
     /// # Errors
     /// If no node could do it. Then the lease ends after its duration.
     pub async fn revoke(self) -> Result<(), Error> {
-        self.0.renewing.abort();
-        let request = v1::LeaseRequest { id: self.0.id, revoke: true, ..Default::default() };
-        self.0.client.lease_call(request, Instant::now() + self.0.client.deadline()).await.map(drop)
+        let stopped = |_| Err(error::Error::new(ErrorKind::Unreachable, "the runtime has ended").into());
+        self.0.revoke().await.unwrap_or_else(stopped)
+    }
+}
+
+impl Renewed {
+    fn revoke(&self) -> JoinHandle<Result<(), Error>> {
+        self.renewing.abort();
+
+        let client = self.client.clone();
+        let request = v1::LeaseRequest { id: self.id, revoke: true, ..Default::default() };
+        let deadline = Instant::now() + client.deadline();
+        self.client.router().clean_ups().spawn(async move { client.lease_call(request, deadline).await.map(drop) })
     }
 }
 
@@ -319,12 +329,8 @@ impl Drop for Renewed {
         let was_renewed = !self.renewing.is_finished();
         self.renewing.abort();
         if was_renewed && tokio::runtime::Handle::try_current().is_ok() {
-            let (client, id) = (self.client.clone(), self.id);
-            env::spawn(async move {
-                let request = v1::LeaseRequest { id, revoke: true, ..Default::default() };
-                // If this fails, the lease ends after its duration.
-                let _ended = client.lease_call(request, Instant::now() + client.deadline()).await;
-            });
+            // If this fails, the lease ends after its duration.
+            drop(self.revoke());
         }
     }
 }

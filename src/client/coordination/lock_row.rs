@@ -12,7 +12,11 @@
 //!   of a later write;
 //! * a clean-up sends only deletions, and does not keep its lease alive.
 
-use crate::{Client, Expected, Router, router::Caller, writes::millis};
+use crate::{
+    Client, Expected, Router,
+    router::{Caller, CleanUps},
+    writes::millis,
+};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use meridian_base::{
@@ -48,17 +52,28 @@ const FAILING_MAX: usize = 1_024;
 pub trait RowWriter: Send + Sync + 'static {
     /// As [`Router::write_row`]. Once the write may have been sent, `op` has its session.
     fn write<'a>(&'a self, op: &'a mut Op, deadline: Instant) -> BoxFuture<'a, Result<v1::WriteReply, Error>>;
+
+    /// The tasks for which the end of the client waits.
+    fn clean_ups(&self) -> &CleanUps;
 }
 
 impl<C: Caller> RowWriter for Router<C> {
     fn write<'a>(&'a self, op: &'a mut Op, deadline: Instant) -> BoxFuture<'a, Result<v1::WriteReply, Error>> {
         Box::pin(self.write_row(op, deadline))
     }
+
+    fn clean_ups(&self) -> &CleanUps {
+        Self::clean_ups(self)
+    }
 }
 
 impl RowWriter for Client {
     fn write<'a>(&'a self, op: &'a mut Op, deadline: Instant) -> BoxFuture<'a, Result<v1::WriteReply, Error>> {
         self.router().write(op, deadline)
+    }
+
+    fn clean_ups(&self) -> &CleanUps {
+        self.router().clean_ups()
     }
 }
 
@@ -257,7 +272,7 @@ impl CleanUp {
     fn start(self) {
         let lease = Arc::clone(&self.row.lease);
         let _inside = lease.runtime.enter();
-        env::spawn(self.run());
+        self.row.writer.clean_ups().clone().spawn(self.run());
     }
 
     async fn run(mut self) {

@@ -87,7 +87,7 @@ impl Drop for Waiter {
         if self.must_leave && tokio::runtime::Handle::try_current().is_ok() {
             let client = self.client.clone();
             let leave = self.question(true);
-            env::spawn(async move { drop(client.run(leave, LEAVE_MAX).await) });
+            self.client.router().clean_ups().spawn(async move { drop(client.run(leave, LEAVE_MAX).await) });
         }
     }
 }

@@ -28,10 +28,9 @@ mod attempts;
 mod batch_get;
 mod batch_write;
 mod caller;
+mod clean_ups;
 mod dispatcher;
 mod distances;
-#[cfg(test)]
-mod fake_cluster;
 mod fields;
 mod map_version;
 mod moment;
@@ -55,6 +54,7 @@ pub use crate::progress::watch::WatchPosition;
 pub use attempts::PARTICIPANT_FACT;
 pub use caller::{Awaited, Outgoing};
 pub use caller::{Caller, Question};
+pub use clean_ups::CleanUps;
 pub(crate) use dispatcher::FirstAttempt;
 pub use fields::newest_version;
 pub(crate) use fields::time_of;
@@ -149,6 +149,10 @@ impl<C: Caller> Router<C> {
     #[must_use]
     pub fn routing(&self) -> &Routing {
         self.caller().routing()
+    }
+
+    pub(crate) fn clean_ups(&self) -> &CleanUps {
+        &self.partitions.clean_ups
     }
 
     fn partitions(&self) -> &PartitionClient<C> {

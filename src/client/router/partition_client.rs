@@ -6,6 +6,7 @@
 use super::{
     attempts::{ATTEMPT_MIN, HOPELESS_MAX},
     caller::Caller,
+    clean_ups::CleanUps,
     dispatcher::{Attempted, Dispatcher},
     fields::for_each_read,
     mismatched,
@@ -55,6 +56,7 @@ pub(super) struct PartitionClient<C> {
     sessions: SessionsByKind,
     pub(super) contended: Contended,
     pub(super) renewed: Renewed,
+    pub(super) clean_ups: CleanUps,
 }
 
 impl<C: Caller> PartitionClient<C> {
@@ -64,6 +66,7 @@ impl<C: Caller> PartitionClient<C> {
             sessions: SessionsByKind::default(),
             contended: Contended::default(),
             renewed: Renewed::default(),
+            clean_ups: CleanUps::default(),
         }
     }
 

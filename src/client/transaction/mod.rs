@@ -100,7 +100,9 @@ impl Drop for Reserved {
     fn drop(&mut self) {
         // Without a runtime, the turns end by themselves.
         if tokio::runtime::Handle::try_current().is_ok() {
-            self.releases().into_iter().for_each(|release| drop(env::spawn(release)));
+            for release in self.releases() {
+                self.transaction.run.client.router().clean_ups().spawn(release);
+            }
         }
     }
 }

@@ -1,7 +1,7 @@
 //! How calls of the client library end in an outage, and what they leave behind.
 
 use crate::support::{Cluster, PATIENCE, channel, eventually, get, virtual_time};
-use futures_util::FutureExt as _;
+use futures_util::{FutureExt as _, StreamExt as _};
 use meridian::{
     client::{Client, Error, ErrorKind, Expected, Outcome, Transaction},
     env::{self, Scope, net},
@@ -297,6 +297,56 @@ async fn a_release_tells_whether_the_lock_was_lost() {
     let guard = client.lock("lock", &lease).await.unwrap();
     client.keyspace("default").delete("lock").await.unwrap();
     assert!(guard.is_held() && !guard.release().await.unwrap(), "it has not noticed the loss before");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_program_that_ends_after_close_has_finished_its_releases() {
+    let _time = virtual_time();
+    let cluster = Relayed::start(1).await;
+    let holds_ranges = || {
+        let partitions = cluster.nodes[0].node().unwrap().partitions();
+        partitions.iter().any(|one| one.group().read(|machine, _| machine.store().holds_ranges()))
+    };
+
+    // Each has a program of its own, so that the wait for one does not cover another.
+    for left in ["guard", "lease", "revocation", "scan"] {
+        let program = Scope::random();
+        let run = async {
+            let client = cluster.client(SECOND).await;
+            let rows = client.keyspace("default");
+            let lease = eventually("a lease", async || client.lease(LONG_LEASE).await.ok()).await;
+            let guard = client.lock(left, &lease).await.unwrap();
+            rows.put(format!("{left}/leased"), "").lease(&lease).await.unwrap();
+
+            match left {
+                "guard" => drop(guard),
+                "lease" => drop((guard, lease)),
+                "revocation" => assert!(lease.revoke().now_or_never().is_none()),
+                _ => {
+                    let mut pages = rows.scan(..).page_rows(1).pages();
+                    pages.next().await.unwrap().unwrap();
+                    // A hold reaches the log with the next write.
+                    rows.put("beside the scan", "").await.unwrap();
+                    assert!(holds_ranges());
+                }
+            }
+            client.close().await;
+        };
+        program.run(run).await;
+        // This also ends the releases of all that the program has dropped after `close`.
+        program.abort_all();
+
+        match left {
+            "guard" => cluster.loses(left).await,
+            "scan" => {
+                // A released hold lasts for five seconds, and any other for five minutes.
+                sleep(20 * SECOND).await;
+                cluster.client(SECOND).await;
+                assert!(!holds_ranges());
+            }
+            _ => cluster.loses(&format!("{left}/leased")).await,
+        }
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -90,6 +90,24 @@ func closeClient(name any) {
 	}
 }
 
+// leave ends a program as a signal would: its context is cancelled before its deferred calls run.
+func leave(r request) {
+	defer closeClient(r.Client)
+	if r.Name == "" {
+		named[context.CancelFunc](r.Request)()
+		return
+	}
+
+	ctx, cancel := context.WithCancel(context.Background())
+	cancel()
+	switch it := named[any](r.Name).(type) {
+	case *meridian.Lock:
+		_ = it.Unlock(ctx)
+	case *meridian.Lease:
+		_ = it.Revoke(ctx)
+	}
+}
+
 // ownersOr returns the keyspace with the same name at the client `owner`, if the request names one.
 func (r request) ownersOr(rows meridian.Keyspace) meridian.Keyspace {
 	if r.Owner == "" {
@@ -417,6 +435,9 @@ func run(ctx context.Context, r request) (any, error) {
 		return nil, nil
 	case "cancel":
 		named[context.CancelFunc](r.Request)()
+		return nil, nil
+	case "leave":
+		leave(r)
 		return nil, nil
 	}
 	return runCall(ctx, clientNamed(r.Client), r)

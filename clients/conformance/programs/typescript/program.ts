@@ -199,6 +199,13 @@ async function run(r: Request, call: CallOptions): Promise<unknown> {
   switch (r.op) {
     case 'close':
       return client.close();
+    case 'leave': {
+      const it = held.get(r.name) as Lock | Lease | undefined;
+      const aborted = { signal: AbortSignal.abort() };
+      if (it) ('revoke' in it ? it.revoke(aborted) : it.release(aborted)).catch(() => {});
+      else running.get(r.request)?.abort();
+      return client.close();
+    }
     case 'keepBusy':
       return keepBusy(rows, r, call);
     case 'observed':

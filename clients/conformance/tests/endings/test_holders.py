@@ -112,6 +112,43 @@ def test_a_lock_that_nobody_holds_becomes_free(node, own):
     run_cells(own, test, ("unlock", "deadline"), *lost)
 
 
+def test_a_program_that_ends_after_a_cancellation_leaves_no_lock(node, own):
+    """The tests of Rust and Python end a runtime or a process instead, because their `close` stops no release."""
+
+    def release(holder):
+        holder.take(ttlMs=HOUR_MS)
+        return holder.client.leave(name=holder.key)
+
+    def revoke(holder):
+        lease = holder.client.lease()
+        holder.client("put", key=holder.key, value="", lease=lease)
+        return holder.client.leave(name=lease)
+
+    def give_up(holder, op):
+        holder.lock["ttlMs"] = HOUR_MS
+        request = holder.write_without_answer(op, timeoutMs=HOUR_MS)
+        left = holder.client.leave(request=request.id)
+        assert request.exception(PATIENCE), "the call has succeeded"
+        holder.gate.open()
+        return left
+
+    def test(stack, program, op):
+        holder = Holder(stack, node, program)
+        with Stalls() as stalls:
+            result({"unlock": release, "revoke": revoke}.get(op, lambda holder: give_up(holder, op))(holder))
+            # A client waits for half a second, which a stall of the machine can use up.
+            eventually(lambda: stalls.count or not node.row(holder.key), "the row is gone")
+
+    thin = [program for program in own if not program.has_router]
+    if not thin:
+        pytest.skip("only for Go, TypeScript and Java")
+    run_cells(thin, test, ("unlock",), ("revoke",))
+
+    # Java's program has blocking calls, which return only when their clean-up has begun.
+    if cancellable := [program for program in thin if program.language != "java"]:
+        run_cells(cancellable, test, ("lock",), ("tryLock",))
+
+
 def test_a_late_answer_gives_no_second_holder(node, own):
     def test(stack, program, op):
         holder = Holder(stack, node, program)

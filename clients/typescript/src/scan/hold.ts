@@ -23,7 +23,7 @@ export class Hold {
   static #renewWhileUsed(used: WeakRef<Hold>, life: AbortSignal): NodeJS.Timeout {
     const timer = setInterval(() => {
       const hold = used.deref();
-      if (hold && !life.aborted) hold.#send(HoldAction.HOLD_ACTION_RENEW);
+      if (hold && !life.aborted) void hold.#send(hold.calls, HoldAction.HOLD_ACTION_RENEW);
       else clearInterval(timer);
     }, RENEW_EVERY_MS);
     return timer.unref();
@@ -32,11 +32,11 @@ export class Hold {
   /** Stops the renewals. The last page of a scan releases its hold by itself. */
   end(releases: boolean): void {
     clearInterval(this.#timer);
-    if (releases) this.#send(HoldAction.HOLD_ACTION_RELEASE);
+    if (releases) this.calls.cleanUp((calls) => this.#send(calls, HoldAction.HOLD_ACTION_RELEASE));
   }
 
   /** Ignores errors: a hold expires by itself, and a page that lacks it fails. */
-  #send(hold: HoldAction): void {
-    this.calls.send(this.calls.plan({}), { scan: { ...this.scan, hold } }).catch(() => undefined);
+  #send(calls: Calls, hold: HoldAction): Promise<unknown> {
+    return calls.send(calls.plan({}), { scan: { ...this.scan, hold } }).catch(() => undefined);
   }
 }

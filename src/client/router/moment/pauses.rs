@@ -110,7 +110,7 @@ impl<C: Caller> Drop for OpenPauses<C> {
         for request in self.requests(|_, id| PauseStep::End(EndPause { id, ..Default::default() })) {
             let router = self.router.clone();
             let options = self.options.clone();
-            env::spawn(async move {
+            self.router.clean_ups().spawn(async move {
                 let _lapses = router.probe(request, &options, deadline).await;
             });
         }

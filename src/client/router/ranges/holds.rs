@@ -13,7 +13,12 @@ use crate::{
         page_token::{self, Snapshot},
         range::{Coverage, Part},
     },
-    router::{Router, caller::Caller, moment::KeyScope},
+    router::{
+        Router,
+        caller::Caller,
+        clean_ups::{CleanUpUnderWay, CleanUps},
+        moment::KeyScope,
+    },
 };
 use bytes::Bytes;
 use meridian_base::key::{Span, Version};
@@ -22,7 +27,7 @@ use meridian_proto::v1;
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, time::Duration};
 use tokio::{
-    sync::watch,
+    sync::{oneshot, watch},
     time::{Instant, sleep_until, timeout_at},
 };
 
@@ -78,6 +83,15 @@ impl Renewed {
 pub struct Renewal {
     /// The token of the next page.
     next: watch::Sender<Bytes>,
+    clean_ups: CleanUps,
+    /// The task keeps what it gets here until it has released the holds.
+    task: Option<oneshot::Sender<CleanUpUnderWay>>,
+}
+
+impl Drop for Renewal {
+    fn drop(&mut self) {
+        let _has_ended = self.task.take().map(|task| task.send(self.clean_ups.begin()));
+    }
 }
 
 impl Renewal {
@@ -94,8 +108,13 @@ impl<C: Caller> Router<C> {
             renewal.note(page);
         } else if moment != 0 && !page.next_page_token.is_empty() {
             let (next, tokens) = watch::channel(page.next_page_token.clone());
-            env::spawn(self.clone().renew_until_dropped(v1::ScanRequest { moment, ..scan.clone() }, tokens));
-            *renewal = Some(Renewal { next });
+            let (task, under_way) = oneshot::channel();
+            let renewing = self.clone().renew_until_dropped(v1::ScanRequest { moment, ..scan.clone() }, tokens);
+            env::spawn(async move {
+                let _under_way = under_way;
+                renewing.await;
+            });
+            *renewal = Some(Renewal { next, clean_ups: self.clean_ups().clone(), task: Some(task) });
         }
     }
 

@@ -1,6 +1,6 @@
 //! How a partition of the fake cluster answers a scan.
 
-use crate::router::fake_cluster::{ClusterState, FakePartition};
+use super::fake_cluster::{ClusterState, FakePartition};
 use bytes::Bytes;
 use meridian_base::{error::Error, key::Tokens};
 use meridian_proto::{rows, v1};

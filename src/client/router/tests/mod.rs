@@ -1,9 +1,7 @@
 //! The router with a [`FakeCluster`], in virtual time.
 
-use super::{
-    Router,
-    fake_cluster::{FakeCluster, Fault},
-};
+use self::fake_cluster::{FakeCluster, Fault};
+use super::Router;
 use crate::token::SessionToken;
 use bytes::Bytes;
 use meridian_base::{
@@ -16,6 +14,7 @@ use tokio::time::Instant;
 
 mod bundles;
 mod failover;
+mod fake_cluster;
 mod fake_scans;
 mod nearest;
 mod ranges;

@@ -5,7 +5,7 @@ use crate::{
     query,
     router::{
         Router,
-        fake_cluster::{FakeCluster, Fault},
+        tests::fake_cluster::{FakeCluster, Fault},
     },
 };
 use bytes::Bytes;

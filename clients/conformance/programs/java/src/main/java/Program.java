@@ -296,6 +296,19 @@ public final class Program {
         }
     }
 
+    /** Only a lock can be released without waiting. An interrupt does not stop the revocation of a lease. */
+    private static void leave(Request r) {
+        switch (Program.<Object>named(r.name)) {
+            case Lock lock -> lock.closeAsync().cancel(true);
+            case Lease lease -> {
+                Thread.currentThread().interrupt();
+                lease.close();
+            }
+            default -> throw new IllegalArgumentException(r.name);
+        }
+        close(r.client);
+    }
+
     private static void close(String name) {
         Optional.ofNullable(CLIENTS.get(name)).ifPresent(Meridian::close);
     }
@@ -323,6 +336,7 @@ public final class Program {
             case "connect" -> connect(r);
             case "close" -> close(r.client);
             case "cancel" -> Program.<Future<?>>named(r.request).cancel(true);
+            case "leave" -> leave(r);
             case "occupy" -> occupy(keyspace(r), r.busyMs);
             default -> {
                 return switch (r.op) {

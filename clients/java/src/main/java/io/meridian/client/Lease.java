@@ -149,7 +149,7 @@ public final class Lease implements AutoCloseable {
     CompletableFuture<LeaseReply> revoke(Plan plan) {
         life.complete(Errors.of("LEASE_ENDED", "the lease was revoked"));
         var request = LeaseRequest.newBuilder().setId(id).setRevoke(true).build();
-        return calls.unary(plan, KvGrpc.getLeaseMethod(), request);
+        return calls.cleanUps.add(calls.unary(plan, KvGrpc.getLeaseMethod(), request));
     }
 
     /**

@@ -74,13 +74,14 @@ public final class Lock implements AutoCloseable {
         boolean wasHeld = isHeld();
         life.complete(Errors.of("CANCELLED", "the lock was released"));
         var plan = new Plan(rows.timeout());
-        return rows.observe("unlock", plan, () -> {
+        CompletableFuture<Boolean> released = rows.observe("unlock", plan, () -> {
             var deleted = rows.write(plan, Write.delete(key).ifVersion(version));
             return deleted.handle((written, thrown) -> plan)
                     .thenCompose(this::revokeLease)
                     .thenCompose(none -> deleted)
                     .thenApply(written -> wasHeld && written.applied());
         });
+        return rows.calls().cleanUps.add(released);
     }
 
     /** Completes without an error, at the latest when the plan is over. The revocation goes on after that. */

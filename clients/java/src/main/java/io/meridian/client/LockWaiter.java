@@ -49,7 +49,7 @@ final class LockWaiter {
 
     /** Makes one attempt, without the queue. */
     CompletableFuture<Optional<Lock>> tryOnce() {
-        return ensureLease(wait)
+        CompletableFuture<Optional<Lock>> tried = ensureLease(wait)
                 .thenCompose(none -> put(wait))
                 .thenCompose(lock -> lock.isPresent()
                         ? CompletableFuture.completedFuture(lock)
@@ -59,6 +59,7 @@ final class LockWaiter {
                         dropLease();
                     }
                 });
+        return calls.cleanUps.addIf(wait::isCancelled, tried);
     }
 
     /** Waits for the lock until the plan, which has this time, is over. It outlasts outages, and the end of its lease. */
@@ -70,7 +71,7 @@ final class LockWaiter {
         } else {
             round(time.compareTo(FIRST_ROUND_MIN) < 0 ? wait.step(FIRST_ROUND_MIN) : wait);
         }
-        return result;
+        return calls.cleanUps.addIf(wait::isCancelled, result);
     }
 
     private void round(Plan plan) {
@@ -164,7 +165,7 @@ final class LockWaiter {
     private void giveUp(MeridianException error) {
         dropLease();
         if (hasAsked) {
-            rows.get(new Plan(calls.timeout), key, Read.waiting(waiter, waitsSince, true));
+            calls.cleanUps.add(rows.get(new Plan(calls.timeout), key, Read.waiting(waiter, waitsSince, true)));
         }
         result.completeExceptionally(error);
     }

@@ -338,7 +338,8 @@ public final class Meridian implements AutoCloseable {
     /**
      * Fails all calls, and ends all watches, mirrors and connections. Leases are not renewed any more.
      *
-     * <p>First it lets the cluster forget the answers to the latest writes. It waits for half a second at most.
+     * <p>First it finishes the releases that have begun, and lets the cluster forget the answers to the latest writes. It
+     * waits for half a second at most.
      */
     @Override
     public void close() {

@@ -3,6 +3,7 @@ package io.meridian.client.internal;
 import io.grpc.MethodDescriptor;
 import io.meridian.client.MeridianException;
 import io.meridian.client.MeridianException.Outcome;
+import io.meridian.client.internal.threads.CleanUps;
 import io.meridian.client.internal.threads.Threads;
 import io.meridian.v1.Reply;
 import io.meridian.v1.Request;
@@ -12,7 +13,6 @@ import java.util.Set;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.Future;
-import java.util.concurrent.TimeUnit;
 import java.util.concurrent.atomic.AtomicLong;
 import java.util.function.Function;
 import java.util.function.Supplier;
@@ -25,7 +25,7 @@ public final class Calls {
     /** A write tries this many sessions. Partitions refuse old ones, and those of a node with a wrong clock. */
     private static final int SESSIONS_MAX = 3;
     /** The longest wait of {@link #close}. */
-    private static final long CLOSE_MAX_MS = 500;
+    private static final Duration CLOSE_MAX = Duration.ofMillis(500);
 
     /** A write that has no number yet, with its approximate size. */
     public record Outgoing(
@@ -41,6 +41,7 @@ public final class Calls {
     public final Nodes nodes;
     public final Reader reader;
     public final Duration timeout;
+    public final CleanUps cleanUps = new CleanUps();
     private final long pendingBytesMax;
     private final AtomicLong pendingBytes = new AtomicLong();
     /** Null if all requests go home. */
@@ -79,6 +80,7 @@ public final class Calls {
 
     public void close() {
         acknowledge();
+        cleanUps.await(CLOSE_MAX);
         isClosed = true;
         lives.forEach(life -> life.complete(Errors.cancelled()));
         nodes.close();
@@ -86,14 +88,9 @@ public final class Calls {
 
     /** Lets the partitions forget the answers to all writes that are over. If that fails, they end with their session. */
     private void acknowledge() {
-        CompletableFuture<?>[] sent = Stream.of(plainSessions, sessionsWithRows)
+        Stream.of(plainSessions, sessionsWithRows)
                 .flatMap(sessions -> sessions.takeAcknowledgements().stream())
-                .map(deletion -> send(new Plan(timeout), deletion, true, Leaders.Route.HOME))
-                .toArray(CompletableFuture<?>[]::new);
-        CompletableFuture.allOf(sent)
-                .exceptionally(failure -> null)
-                .completeOnTimeout(null, CLOSE_MAX_MS, TimeUnit.MILLISECONDS)
-                .join();
+                .forEach(deletion -> cleanUps.add(send(new Plan(timeout), deletion, true, Leaders.Route.HOME)));
     }
 
     /** Whether the call is cancelled, or the client is closed. */

@@ -10,6 +10,7 @@ import io.meridian.v1.ScanReply;
 import io.meridian.v1.ScanRequest;
 import java.lang.ref.WeakReference;
 import java.time.Duration;
+import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.Future;
 import java.util.concurrent.ThreadLocalRandom;
 
@@ -65,7 +66,7 @@ public final class Hold {
         if (pending != null) {
             pending.cancel(false);
             if (releases) {
-                send(HoldAction.HOLD_ACTION_RELEASE);
+                calls.cleanUps.add(send(HoldAction.HOLD_ACTION_RELEASE));
             }
         }
     }
@@ -89,11 +90,11 @@ public final class Hold {
     }
 
     /** Ignores errors: a hold expires by itself, and a page that lacks it fails. */
-    private void send(HoldAction action) {
+    private CompletableFuture<?> send(HoldAction action) {
         ScanRequest request;
         synchronized (this) {
             request = scan.toBuilder().setHold(action).build();
         }
-        calls.reader.scan(new Plan(calls.timeout), request, null, Reader.UNROUTED);
+        return calls.reader.scan(new Plan(calls.timeout), request, null, Reader.UNROUTED);
     }
 }

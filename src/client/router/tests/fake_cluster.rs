@@ -4,9 +4,9 @@
 //! The router does not see changes of the partitions at once: its map changes when it asks for a newer one, or when a
 //! test calls [`FakeCluster::publish`].
 
-use super::caller::{Caller, Question};
 use crate::{
     consistency, query,
+    router::caller::{Caller, Question},
     routing::Routing,
     token::{Seen, SessionToken},
 };
