@@ -62,13 +62,13 @@ impl Runner {
     /// Runs a drill that must pass. Returns its `results.json`.
     ///
     /// On a slow machine, too little can happen in these seconds. Such a drill has broken no promise and has no result, so it
-    /// gets a second run of twice the length.
+    /// gets a second run of four times the length. Beside other drills on two cores, ten backups take about two minutes.
     fn pass(&self, seconds: u32, words: &[&str]) -> Json {
         let run = |seconds: u32| self.run(&[words, &["--seconds", &seconds.to_string()]].concat());
         let mut output = run(seconds);
         if self.results().is_some_and(|results| results["verdict"] == "vacuous") {
             fs::remove_dir_all(self.out()).unwrap();
-            output = run(2 * seconds);
+            output = run(4 * seconds);
         }
         let (stdout, stderr) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
         if !output.status.success() {
