@@ -2,7 +2,7 @@
 //!
 //! A watcher begins with a watch of its own. When that is up to date and another watcher has the same *topic*, it joins the
 //! topic's *feed*, or its watch becomes the feed. A feed is a task that fetches a batch whenever one of its watchers waits. A watcher
-//! that falls [`BATCHES_KEPT`] batches behind the fastest one continues alone from its token. So it delays nobody.
+//! that falls `BATCHES_KEPT` batches behind the fastest one continues alone from its token. So it delays nobody.
 //!
 //! Waiting changes and batches count in the node's budget for answers.
 //!
