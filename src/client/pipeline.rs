@@ -20,7 +20,7 @@ mod bundle;
 mod pending;
 
 use super::{
-    channel::{ConnectLimit, Connector, RECEIVED_BYTES_MAX, Target, cluster_id},
+    channel::{ConnectLimit, Connector, RECEIVED_BYTES_MAX, Target, attempts::LONGER_LIMIT_FACT, cluster_id},
     query,
     router::reminder::{self, REMIND_AFTER},
 };
@@ -411,8 +411,10 @@ impl Shared {
                 Ok(()) => unreachable(target.address(), "the connection was closed"),
                 Err(error) if is_denied(&error) => error,
                 Err(error) => {
-                    limit = limit.after(error.kind());
-                    unreachable(target.address(), &error.to_string())
+                    let used = limit;
+                    limit = used.after(error.kind());
+                    let why = unreachable(target.address(), &error.to_string());
+                    if limit.step() > used.step() { why.with(LONGER_LIMIT_FACT, limit.step().as_millis()) } else { why }
                 }
             };
             tracing::debug!(address = target.address(), %why, "connection over");

@@ -8,6 +8,9 @@ use tokio::time::timeout;
 /// Addresses that an error names with their causes.
 const NAMED_MAX: usize = 8;
 
+/// A fact of `UNREACHABLE`: an attempt to connect has timed out, and the next one gets this many milliseconds.
+pub(crate) const LONGER_LIMIT_FACT: &str = "next_connect_limit_ms";
+
 /// Time for each step of making a connection: to connect, and to get the first answer.
 ///
 /// A node that does not answer in time may be frozen, or only busy. The first limit is short, so that clients soon turn

@@ -472,6 +472,18 @@ async fn a_node_that_needs_longer_than_the_first_limit_is_reached_in_the_end() {
 }
 
 #[tokio::test]
+async fn a_call_waits_for_its_only_replica_if_that_is_too_busy_for_the_first_limit() {
+    let (server, address, _serving) = serve("127.0.0.1:0").await;
+    let client = Client::connect([address.to_string()]).await.unwrap();
+    let slow = ConnectLimit::FIRST.step() * 5 / 4;
+    server.busy_ms.store(slow.as_millis() as u64, Ordering::Relaxed);
+
+    let began = Instant::now();
+    client.keyspace("default").get("a").deadline(Duration::from_secs(60)).await.unwrap();
+    assert!(began.elapsed() >= slow, "the call has opened the pipeline");
+}
+
+#[tokio::test]
 async fn a_stranger_behind_a_proxy_that_hides_the_health_check_gets_no_request() {
     let (stranger, taken, _also) = serve("127.0.0.1:0").await;
     stranger.is_stranger.store(true, Ordering::Relaxed);

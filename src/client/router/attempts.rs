@@ -13,7 +13,7 @@ use super::{
     replicas::is_contact_lost,
     slow::lost::Waiting,
 };
-use crate::{consistency::Serve, routing::Leader};
+use crate::{channel::attempts::LONGER_LIMIT_FACT, consistency::Serve, routing::Leader};
 use meridian_base::{
     error::{Code, Error, ErrorKind, Outcome},
     key::{NodeId, PartitionId},
@@ -314,8 +314,10 @@ impl Attempts {
             && now.saturating_duration_since(self.round.began) >= HOPELESS_MAX
             && self.may_have_written
             && kinds().all(|kind| kind == ErrorKind::Unreachable);
-        let may_wait =
-            request.patience == Patience::UntilDeadline && (!self.round.is_hopeless || may_elect || may_reconnect);
+        // The first limit for a connection alone uses up `HOPELESS_MAX`, although the node may only be busy.
+        let may_be_busy = kinds().all(is_contact_lost) && self.errors.values().any(gets_longer_to_connect);
+        let has_hope = !self.round.is_hopeless || may_elect || may_reconnect || may_be_busy;
+        let may_wait = request.patience == Patience::UntilDeadline && has_hope;
         self.hopeless_since = if may_wait { None } else { self.hopeless_since.or(Some(self.round.began)) };
         let longest = if self.no_quorum().is_some() { NO_QUORUM_MAX } else { HOPELESS_MAX };
         self.hopeless_since.is_some_and(|since| now.saturating_duration_since(since) >= longest)
@@ -453,6 +455,11 @@ fn is_sign_of_election(error: &Error) -> bool {
 /// Whether a node has refused a request because it gets too many, of all clients or of this one.
 const fn asks_to_slow_down(kind: ErrorKind) -> bool {
     matches!(kind, ErrorKind::Overloaded | ErrorKind::RateLimited)
+}
+
+/// Whether an attempt to connect has timed out, and the next one gets more time.
+fn gets_longer_to_connect(error: &Error) -> bool {
+    error.metadata.iter().any(|(name, _)| name == LONGER_LIMIT_FACT)
 }
 
 fn is_lost(error: &Error) -> bool {
