@@ -31,8 +31,11 @@ const CALL_BYTES = 1 << 10;
 const SESSIONS_MAX = 3;
 /** Only one retry in this time is logged. */
 const LOG_EVERY_MS = 1000;
-/** For how long `close` tries to connect, to clean up and to acknowledge answers. */
-const CLOSE_MAX_MS = 1000;
+/** For how long `close` tries to connect, to clean up and to acknowledge answers: near a node, and at most. */
+const CLOSE_NEAR_MS = 1000;
+const CLOSE_MAX_MS = 5000;
+/** The round trips that `close` gets in addition: TCP, TLS, the greeting and the request, and one for a lost packet. */
+const CLOSE_ROUND_TRIPS = 5;
 
 /** The limits of one call. */
 export interface Plan extends Caller {
@@ -224,15 +227,19 @@ export class Calls {
     if (this.life.signal.aborted) return;
     const sessions = [...this.#plainWrites.latest, ...this.#writesWithRows.latest];
     const deletions = sessions.flatMap((numbers) => numbers.takeAcknowledgements());
-    const address = this.home.link?.address;
+    const addresses = this.home.link ? [this.home.address] : this.home.candidates();
+    const limitMs = Math.min(CLOSE_NEAR_MS + CLOSE_ROUND_TRIPS * this.home.roundTripMs, CLOSE_MAX_MS);
+    // Only a clean-up is worth a search for a node. A client that has never reached one has nothing to free.
+    const hasCleanUps = this.#cleanUps.size > 0 && this.home.address !== '';
+    const canAcknowledge = deletions.length > 0 && this.home.link !== undefined;
     this.life.abort();
-    if (deletions.length + this.#cleanUps.size === 0 || !address) return;
+    if (!hasCleanUps && !canAcknowledge) return;
 
     const unobserved = { ...this.settings, onCall: undefined, onConnection: undefined };
-    const last = new Calls([address], { ...unobserved, clusterId: this.dialer.identity.id, oneConnection: true });
+    const last = new Calls(addresses, { ...unobserved, clusterId: this.dialer.identity.id, oneConnection: true });
     const cleaned = [...this.#cleanUps].map((work) => work(last));
     const acknowledged = deletions.map((deletion) => last.send(last.plan({}), { delete: deletion }));
-    void within(Promise.allSettled([...cleaned, ...acknowledged]), CLOSE_MAX_MS).finally(() => last.life.abort());
+    void within(Promise.allSettled([...cleaned, ...acknowledged]), limitMs).finally(() => last.life.abort());
   }
 
   /** Returns no link if the call has ended. The search can end before the timer fires, if the event loop was blocked. */

@@ -171,7 +171,7 @@ export class Client implements Disposable {
    * Fails all calls, and ends all watches, mirrors and connections. Leases are not renewed any more.
    *
    * It also finishes the releases that have begun, and lets the cluster forget the answers to the latest writes. That keeps
-   * the process alive for up to a second.
+   * the process alive for up to a second, or up to five on a far link.
    */
   close(): void {
     this.#calls.close();

@@ -69,7 +69,7 @@ export class Lock implements AsyncDisposable {
       const version = await calls.orCleanUp(claimed, (others) => lease.discard(others));
       // If the answer has outlasted the lease, another program may have the row.
       if (version !== undefined && lease.valid) return new Lock(calls, keyspace, bytes, version, lease);
-      await discard(lease, plan);
+      await endQuietly(lease, plan);
       return undefined;
     });
   }
@@ -106,7 +106,7 @@ export class Lock implements AsyncDisposable {
       // The revocation removes the row, too. It comes second, so that the deletion tells whether the row was there.
       const deleted = sendWrite(this.#calls, plan, name, item);
       const { applied } = await this.#calls.orCleanUp(deleted, (calls) => this.#lease.discard(calls));
-      await discard(this.#lease, plan);
+      await endQuietly(this.#lease, plan);
       return wasHeld && applied;
     });
   }
@@ -144,7 +144,7 @@ async function claim(calls: Calls, plan: Plan, keyspace: string, key: Buffer, le
 }
 
 /** Ends a lease that is not needed. This removes the row if a write with an unknown outcome has made it. */
-const discard = (lease: Lease, plan: Plan): Promise<void> => lease.end(plan).catch(() => {});
+const endQuietly = (lease: Lease, plan: Plan): Promise<void> => lease.end(plan).catch(() => {});
 
 /** One wait for a lock. The leader of the row keeps a queue, which decides only who tries next. */
 class Waiter {

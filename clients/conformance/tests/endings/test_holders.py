@@ -15,6 +15,8 @@ from runner.stalls import STALL, Stalls
 
 LIMIT_MS = 4000
 TTL_MS = 4000
+#: In seconds, each way. A new connection and one request then take over a second.
+FAR = 0.4
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -29,9 +31,11 @@ class Holder:
     In Rust and Python, the lock has a lease of the program, which lives on. Elsewhere it has its own, with a short TTL.
     """
 
-    def __init__(self, stack, node, program, **default):
+    def __init__(self, stack, node, program, delay=0, **default):
         self.node = node
         self.gate = stack.enter_context(closing(Gate(node.listens[0])))
+        if delay:
+            stack.enter_context(self.gate.slowed(delay=delay))
         self.client = Client(stack, program, [self.gate.address], **default)
         self.key = f"{self.client.name}lock"
         self.lock = {"name": self.key, "key": self.key, "ttlMs": TTL_MS}
@@ -78,7 +82,7 @@ def run_cells(programs, test, *variants):
             with ExitStack() as stack:
                 test(stack, program, *variant)
         except Exception as error:
-            return f"{program.language}, {', '.join(variant)}: {error!r}"
+            return f"{program.language}, {', '.join(map(str, variant))}: {error!r}"
         return None
 
     faults = each([(program, variant) for program in programs for variant in variants], run)
@@ -119,9 +123,12 @@ def test_a_program_that_ends_after_a_cancellation_leaves_no_lock(node, own):
         holder.take(ttlMs=HOUR_MS)
         return holder.client.leave(name=holder.key)
 
-    def revoke(holder):
+    def revoke(holder, disconnects=False):
         lease = holder.client.lease()
         holder.client("put", key=holder.key, value="", lease=lease)
+        if disconnects:
+            holder.gate.disconnect()
+            time.sleep(0.2)  # for the client to notice
         return holder.client.leave(name=lease)
 
     def give_up(holder, op):
@@ -132,17 +139,20 @@ def test_a_program_that_ends_after_a_cancellation_leaves_no_lock(node, own):
         holder.gate.open()
         return left
 
-    def test(stack, program, op):
-        holder = Holder(stack, node, program)
+    endings = {"unlock": release, "revoke": revoke, "disconnected": lambda holder: revoke(holder, disconnects=True)}
+
+    def test(stack, program, op, delay=0):
+        holder = Holder(stack, node, program, delay)
         with Stalls() as stalls:
-            result({"unlock": release, "revoke": revoke}.get(op, lambda holder: give_up(holder, op))(holder))
+            result(endings.get(op, lambda holder: give_up(holder, op))(holder))
             # A client waits for half a second, which a stall of the machine can use up.
             eventually(lambda: stalls.count or not node.row(holder.key), "the row is gone")
 
     thin = [program for program in own if not program.has_router]
     if not thin:
         pytest.skip("only for Go, TypeScript and Java")
-    run_cells(thin, test, ("unlock",), ("revoke",))
+    run_cells(thin, test, ("unlock",), ("revoke",), ("unlock", FAR), ("revoke", FAR))
+    run_cells([program for program in thin if program.language == "typescript"], test, ("disconnected",))
 
     # Java's program has blocking calls, which return only when their clean-up has begun.
     if cancellable := [program for program in thin if program.language != "java"]:

@@ -39,6 +39,11 @@ export class Home {
     return this.#link?.address ?? '';
   }
 
+  /** The round trip to the node, also while its link is down. */
+  get roundTripMs(): number {
+    return this.#link?.health.roundTripMs ?? 0;
+  }
+
   /** The link to use at once, if any. */
   get link(): Link | undefined {
     return this.#link?.isUsable ? this.#link : undefined;
