@@ -62,7 +62,7 @@ impl Runner {
     /// Runs a drill that must pass. Returns its `results.json`.
     ///
     /// On a slow machine, too little can happen in these seconds. Such a drill has broken no promise and has no result, so it
-    /// gets a second run of four times the length. Beside other drills on two cores, ten backups take about two minutes.
+    /// gets a second run of four times the length.
     fn pass(&self, seconds: u32, words: &[&str]) -> Json {
         let run = |seconds: u32| self.run(&[words, &["--seconds", &seconds.to_string()]].concat());
         let mut output = run(seconds);

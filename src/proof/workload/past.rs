@@ -32,6 +32,8 @@ const SNAPSHOT_SHARE: f64 = 0.05;
 /// Others write for this long between a snapshot and its count.
 const COUNT_AFTER_SNAPSHOT: Duration = Duration::from_millis(20);
 const BACKUP_EVERY: Duration = Duration::from_millis(300);
+/// A backup makes about ten calls in a row, and syncs its files. So it gets the deadline of a call this many times.
+const DEADLINES_OF_BACKUP: u32 = 4;
 /// How long backups are kept, and how often one is full.
 const KEEP_MS: u64 = 4_000;
 
@@ -59,7 +61,7 @@ impl Past {
             (rng.random_range(4..30), rng.random_bool(0.5), Duration::from_millis(rng.random_range(0..100)));
         if client.number() == 0 {
             through.until_newer.store(client.rng.random_range(0..6), Ordering::Relaxed);
-            let patience = if client.rng.random_bool(0.3) { wait } else { through.deadline };
+            let patience = if client.rng.random_bool(0.3) { wait } else { DEADLINES_OF_BACKUP * through.deadline };
             client.observe("backup", Box::pin(self.backup(&through, page_rows, patience))).await;
             sleep(BACKUP_EVERY).await;
         } else if !self.has_read.swap(true, Ordering::Relaxed) || client.rng.random_bool(SNAPSHOT_SHARE) {
