@@ -9,6 +9,7 @@
 //! for each bug and prints how many of them detect it. Choose `seeds_max` by this number.
 
 use crate::{
+    artifacts::repeat,
     backups::with_recovery,
     dense::{self, Subject},
     faults::{
@@ -770,6 +771,12 @@ fn detection(n: usize) -> &'static Result<Detection, String> {
     DETECTED[n].get_or_init(|| detect(Bug::ALL[n]))
 }
 
+/// The random plans that run twice rarely wake several waiters for a row at once.
+fn contended_twice() -> Result<(), Failed> {
+    repeat(&plan(Bug::VerifySkipsEarlierRead, 1))?;
+    Ok(())
+}
+
 fn table() -> Result<(), Failed> {
     let lines: Vec<String> = simulated().map(|(n, bug)| line(*bug, detection(n))).collect();
     println!("{}", lines.join("\n"));
@@ -791,6 +798,7 @@ pub(crate) fn trials() -> Vec<Trial> {
         .collect();
     if seeds.is_none() {
         trials.push(Trial::test("planted::table", table));
+        trials.push(Trial::test("twice::transactions_that_wait_for_one_row_give_the_same_run", contended_twice));
     }
     trials
 }

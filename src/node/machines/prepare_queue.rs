@@ -12,12 +12,12 @@
 use bytes::Bytes;
 use meridian_base::key::{Span, Version, successor};
 use meridian_kv::{self as kv, Footprint};
+use meridian_raft::watch;
 use parking_lot::Mutex;
 use std::{
     collections::BTreeMap,
     sync::atomic::{AtomicU64, AtomicUsize, Ordering},
 };
-use tokio::sync::watch;
 
 /// Most waiters of a partition. Each new part is compared with all of them.
 const WAITERS_MAX: usize = 4_096;
@@ -37,7 +37,7 @@ struct Waiter {
     /// The key for which it has last waited.
     blocked_at: Option<Bytes>,
     is_proposed: bool,
-    /// Nothing is sent. Successors wake when it is dropped.
+    /// Nothing is sent. Successors wake when it is dropped, in a fixed order: with tokio's channel, a simulation would not repeat.
     present: watch::Sender<()>,
 }
 
@@ -88,8 +88,7 @@ impl PrepareQueue {
     /// `None`: the queue is full.
     pub(super) fn join(&self, step: &kv::Step, since: Version) -> Option<Ticket> {
         let rows = Footprint::of(step);
-        let waiter =
-            Waiter { id: step.id, rows, blocked_at: None, is_proposed: false, present: watch::Sender::new(()) };
+        let waiter = Waiter { id: step.id, rows, blocked_at: None, is_proposed: false, present: watch::channel(()).0 };
         let ticket = Ticket { since, number: self.next.fetch_add(1, Ordering::Relaxed) };
 
         let mut waiters = self.waiters.lock();
