@@ -176,6 +176,7 @@ fn lease_reads_are_correct_when_leaders_are_paused_isolated_and_reset() {
 #[test]
 #[cfg_attr(not(feature = "slow-tests"), ignore = "slow")]
 fn acknowledged_writes_and_users_survive_power_losses() {
+    let _turn = turns::take_blocking(Share::TwoCores);
     let runner = Runner::new();
     let faults = "power-loss,disk-full,disk-nearly-full,stall";
     let what = ["--nodes", "3", "--faults", faults, "--workload", "register,counter,rows,history"];

@@ -21,6 +21,8 @@ pub(crate) enum Share {
     HalfCore,
     /// For a drill, a browser, or a large cluster.
     Core,
+    /// For a drill of many workloads over TLS. On one core, its writes take 300 ms, and hardly a backup ends between two faults.
+    TwoCores,
 }
 
 /// A part of the machine, until it is dropped.
@@ -34,6 +36,7 @@ pub(crate) async fn take(share: Share) -> Turn {
     let permits = match share {
         Share::HalfCore => 1,
         Share::Core => CLUSTERS_PER_CORE,
+        Share::TwoCores => CLUSTERS_PER_CORE * (*CORES).min(2),
     };
     FREE.acquire_many(permits).await.unwrap()
 }
